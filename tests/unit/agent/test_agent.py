@@ -156,6 +156,7 @@ async def test_a_task_that_is_removed_leaves_nothing(tmp_path: Path) -> None:
     assert FileTaskStore(tmp_path / "tasks").load() == []
 
 
+@pytest.mark.integration
 async def test_a_node_that_leaves_also_removes_what_it_was_about_to_remove(tmp_path: Path) -> None:
     manager, orphan, task = FakeManager(), assigned(), assigned()
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(stop_seconds=60.0))

@@ -167,6 +167,7 @@ def test_full_disk_keeps_the_former_identity(
     assert [p.name for p in tmp_path.iterdir()] == [FILE_NAME]
 
 
+@pytest.mark.integration
 @given(st.integers(0, len(SAVED_BYTES) - 1))
 def test_truncated_file_is_a_clear_error_wherever_it_is_cut(
     tmp_path_factory: pytest.TempPathFactory, length: int

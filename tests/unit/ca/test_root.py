@@ -161,6 +161,7 @@ def test_request_signed_by_another_key_is_refused() -> None:
         sign(RootCA.create(NOW), forged)
 
 
+@pytest.mark.integration
 def test_weak_or_other_kinds_of_keys_are_refused() -> None:
     request = (
         x509.CertificateSigningRequestBuilder()

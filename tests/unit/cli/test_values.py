@@ -42,6 +42,7 @@ def test_wrong_durations_are_refused_in_gos_words(text: str, reason: str) -> Non
     assert str(raised.value) == reason
 
 
+@pytest.mark.integration
 @given(st.integers(min_value=-(2**63) + 1, max_value=2**63 - 1))
 def test_a_printed_duration_reads_back_the_same(nanoseconds: int) -> None:
     assert values.parse_duration(values.format_duration(nanoseconds)) == nanoseconds

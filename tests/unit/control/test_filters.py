@@ -31,6 +31,7 @@ async def test_a_name_matches_a_regular_expression_or_itself(patterns, expected)
     assert [network.spec.name for network in found] == expected
 
 
+@pytest.mark.integration
 async def test_an_expression_that_never_ends_is_refused_and_delays_no_plain_one():
     endless = asyncio.create_task(matching_names(["a" * 60 + "-"], ["(a+)+$"]))
     await asyncio.sleep(0)

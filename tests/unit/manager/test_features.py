@@ -134,6 +134,7 @@ class Swarm:
             self.lead()
 
 
+@pytest.mark.integration
 def test_no_manager_ever_applies_what_its_version_does_not_know() -> None:
     stopped = 0
     for seed in range(10):

@@ -137,6 +137,7 @@ def test_notifications_are_kept_while_the_server_is_unreachable() -> None:
     assert posts == [(100, CRITICAL), (101, "resolved")]
 
 
+@pytest.mark.integration
 def test_a_thousand_lost_nodes_are_all_posted_in_bounded_parts() -> None:
     lost = [Problem(CRITICAL, "node", str(n), "x" * 500, "y" * 5000) for n in range(1000)]
 

@@ -36,6 +36,7 @@ def fail_task(hosts):
     hosts.edit(task, lambda task: setattr(task.status, "state", pb.TASK_STATE_FAILED))
 
 
+@pytest.mark.integration
 def test_workers_go_first_and_the_leader_last_and_no_label_stays(cluster, hosts):
     result = cluster.run(*REBOOT_ALL)
 
@@ -99,6 +100,7 @@ def test_a_node_that_stays_away_stops_this_run_and_the_next_until_it_is_back(clu
     assert cluster.run(*REBOOT_ALL).exit_code == 0 and hosts.restarted == IN_ORDER
 
 
+@pytest.mark.integration
 def test_no_manager_reboots_while_another_is_down(cluster, hosts):
     hosts.set_state("three", pb.NODE_STATE_DOWN)
 

@@ -73,6 +73,7 @@ def test_a_late_disconnect_does_not_reset_the_unreachable_time() -> None:
     assert contact.unreachable({"b", "c"}, 30.0) == {"b": 20.0}
 
 
+@pytest.mark.integration
 async def test_every_manager_sees_which_peers_stop_and_restart(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()

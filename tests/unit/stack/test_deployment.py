@@ -36,6 +36,7 @@ def test_image_config_and_secret_change_together_in_the_order_of_the_dependencie
     assert [len(swarm.revisions(key)) for key in ("db", "web", "worker")] == [2, 2, 2]
 
 
+@pytest.mark.integration
 def test_a_service_whose_dependency_fails_keeps_its_data_until_the_deployment_is_finished(swarm) -> None:
     assert swarm.deploy_in_order(shop(2, STEP="crash:1")) == ["worker"]
     swarm.new_tasks()

@@ -131,6 +131,7 @@ def test_a_secret_that_only_the_old_image_fails_with_pauses_after_one_task(held,
     assert held.runs("web") == ["app:1 site1 pw1", "app:2 site2 pw2"]
 
 
+@pytest.mark.integration
 def test_a_secret_that_came_with_the_canarys_release_does_not_reach_the_old_image(held) -> None:
     held.deploy_in_order(release("app:3", "pw2", "site2"))
 

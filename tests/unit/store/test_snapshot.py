@@ -159,6 +159,7 @@ def test_freeing_the_replaced_state_leaves_the_restored_one_intact() -> None:
     assert other.view.services.by_name("web") is not None
 
 
+@pytest.mark.integration
 def test_a_large_state_is_encoded_in_small_parts() -> None:
     store = make_store(*(a_service(f"service-{number}") for number in range(2000)))
 

@@ -146,6 +146,7 @@ def test_failures_of_endless_addresses_do_not_fill_the_memory() -> None:
     assert len(limit._failures) <= 4096
 
 
+@pytest.mark.integration
 async def test_failures_of_the_cluster_do_not_count_against_the_joiner() -> None:
     calls = 0
 

@@ -31,6 +31,7 @@ def test_a_few_changes_are_found_among_lines_that_repeat():
     assert [line for line in lines if line[0] in "+-"] == [f"+new {number}" for number in range(20)]
 
 
+@pytest.mark.integration
 def test_texts_too_costly_to_compare_still_get_a_correct_diff():
     chance = random.Random(1)
     before, after = ([f"#{chance.randrange(150)}" for _ in range(100_000)] for _ in range(2))

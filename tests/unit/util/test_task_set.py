@@ -83,6 +83,7 @@ async def test_first_of_cancels_the_other_coroutines_when_one_ends() -> None:
     assert cancelled.is_set()
 
 
+@pytest.mark.integration
 async def test_work_that_fails_after_its_caller_was_cancelled_logs_no_traceback() -> None:
     reported, may_fail = [], asyncio.Event()
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["message"]))

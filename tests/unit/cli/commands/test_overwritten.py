@@ -108,6 +108,7 @@ def test_settings_that_the_file_has_taken_over_or_made_itself_are_not_named(depl
     assert "this deployment" not in output
 
 
+@pytest.mark.integration
 def test_a_rollback_brings_back_the_origin_of_a_setting(deploy, update):
     update("--env-add=FIX=1")
     deploy(f"{PORTS}, user: me")
@@ -126,6 +127,7 @@ def test_a_deploy_says_when_it_scales_a_service_back_up_from_zero(deploy, update
     assert "scaled" not in deploy(f"{PORTS}, scale: 2")
 
 
+@pytest.mark.integration
 def test_an_overwritten_setting_is_named_even_if_its_origin_has_left_the_history(deploy, update):
     update("--env-add=FIX=1")
     for _ in range(11):

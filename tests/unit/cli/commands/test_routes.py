@@ -137,6 +137,7 @@ def test_routes_are_listed_and_it_is_said_if_no_node_can_serve_them(cluster):
     assert "no node can run the router" in result.stderr
 
 
+@pytest.mark.integration
 def test_a_route_moves_between_the_services_of_a_stack_in_one_deployment(cluster):
     deploy(cluster, old="'b.test:80', 'A.test:80'", new="")
     before = cluster.versions()

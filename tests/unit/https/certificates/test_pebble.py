@@ -162,6 +162,7 @@ async def test_authority_that_is_down_gets_one_order_when_it_is_back(leader, peb
     assert pebble.orders == ["shop.example.com"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("field", "value", "message"),
     [

@@ -251,6 +251,7 @@ async def test_secrets_come_with_the_first_task_that_needs_them_and_go_with_the_
         await agent.close()
 
 
+@pytest.mark.integration
 async def test_more_data_than_a_message_may_hold_comes_in_parts_before_its_tasks() -> None:
     node = a_node()
     service = a_service()

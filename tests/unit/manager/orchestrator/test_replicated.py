@@ -220,6 +220,7 @@ def test_a_new_leader_has_nothing_to_do_in_a_settled_cluster() -> None:
         assert cluster.commits == commits
 
 
+@pytest.mark.integration
 def test_work_that_was_left_halfway_is_finished_by_the_next_leader() -> None:
     with Cluster(a_node(), a_service("web", replicas=1)) as cluster:
         cluster.run(0.1)

@@ -205,6 +205,7 @@ def test_a_node_with_the_name_of_one_of_dockers_hosts_is_not_taken_for_it(server
     assert not servers.cluster.versions()
 
 
+@pytest.mark.integration
 def test_a_service_that_does_not_run_after_the_last_move_is_an_error(servers, docker, monkeypatch):
     monkeypatch.setattr(move, "_START_TIMEOUT_SECONDS", 0.0)
     servers.cluster.stuck.add("web")

@@ -164,6 +164,7 @@ def test_unsupported_queries_get_formerr_or_notimp() -> None:
     assert isinstance(second, bytes) and DNSRecord.parse(second).header.rcode == RCODE.NOTIMP
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=600))
 def test_random_bytes_raise_no_exception(packet: bytes) -> None:
     responder().respond(packet, SCOPE, over_tcp=False)

@@ -352,6 +352,7 @@ async def test_a_sandbox_that_opens_after_its_standalone_container_has_left_is_c
 
     monkeypatch.setattr(sandboxes, "Sandbox", Slow)
     monkeypatch.setattr(sandboxes, "is_sandbox", lambda path: True)
+    monkeypatch.setattr(sandboxes, "OPEN_TIMEOUT_SECONDS", 0.01)
     plane = await node.plane()
     await plane.apply(guest_table(make_service(make_endpoint("t1", "here", "10.0.1.9"), vip="")))
     await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})

@@ -363,6 +363,7 @@ def test_a_crash_at_any_moment_of_a_change_leaves_what_the_old_or_the_new_key_op
     shutil.rmtree(path)
 
 
+@pytest.mark.integration
 def test_a_crash_at_any_moment_of_a_promotion_leaves_a_worker_or_a_manager(tmp_path: Path) -> None:
     lock = pb.ManagerLock(unlock_key=FIRST, cluster_version=9)
     crashed = 0

@@ -150,6 +150,7 @@ def held(path: Path) -> bytes:
         journal.close()
 
 
+@pytest.mark.integration
 def test_a_crash_at_any_byte_leaves_the_old_group_or_the_new_one(tmp_path: Path) -> None:
     path = a_journal(tmp_path / "journal")
     old = held(path)

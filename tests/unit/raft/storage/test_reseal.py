@@ -89,6 +89,7 @@ def crash_at_call(patch: pytest.MonkeyPatch, number: int) -> None:
         patch.setattr(module, name, crashing(getattr(module, name)))
 
 
+@pytest.mark.integration
 def test_after_a_crash_at_any_write_the_files_open_with_the_old_and_new_keys(tmp_path: Path) -> None:
     for number in count(1):
         directory = tmp_path / str(number)

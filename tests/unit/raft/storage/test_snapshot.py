@@ -125,6 +125,7 @@ def test_a_snapshot_file_can_be_read_in_parts_of_any_size(
     assert state_of(file) == b"".join(state)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_pieces")
 def test_a_file_cut_short_is_refused_wherever_it_ends(tmp_path: Path) -> None:
     file = a_file(tmp_path, b"some state" * 20)
@@ -136,6 +137,7 @@ def test_a_file_cut_short_is_refused_wherever_it_ends(tmp_path: Path) -> None:
             file.load()
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_pieces")
 def test_a_flipped_bit_in_the_file_is_refused_wherever_it_is(tmp_path: Path) -> None:
     file = a_file(tmp_path, b"some state" * 20)

@@ -225,6 +225,7 @@ def test_opening_a_journal_syncs_its_file(tmp_path: Path, monkeypatch: pytest.Mo
 # ---- what is damaged
 
 
+@pytest.mark.integration
 def test_a_crash_at_any_byte_of_the_last_frame_leaves_the_frames_before_it(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     sizes = write_frames(path)
@@ -249,6 +250,7 @@ def test_a_crash_that_wrote_the_size_but_not_the_content_is_a_torn_tail(tmp_path
     assert len(reopened(path).entries) == 3
 
 
+@pytest.mark.integration
 def test_a_file_does_not_grow_with_every_frame(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEYS)
@@ -316,6 +318,7 @@ def test_a_journal_accepts_new_entries_after_a_torn_tail(tmp_path: Path) -> None
     assert reopened(path).entries[3] == (b"instead", 4, 9)
 
 
+@pytest.mark.integration
 def test_a_flipped_bit_anywhere_but_in_the_last_frame_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     sizes = write_frames(path)
@@ -331,6 +334,7 @@ def test_a_flipped_bit_anywhere_but_in_the_last_frame_is_refused(tmp_path: Path)
         assert path.read_bytes() == damaged, "what is refused is left as it is"
 
 
+@pytest.mark.integration
 def test_a_flipped_bit_in_the_last_frame_is_a_torn_tail(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     sizes = write_frames(path)

@@ -157,6 +157,7 @@ async def test_follow_gives_new_lines_until_the_task_has_ended(tmp_path: Path) -
     assert seen == [b"before", b"during", b"half", b"last"]
 
 
+@pytest.mark.integration
 async def test_file_that_grew_too_large_loses_its_older_half(tmp_path: Path) -> None:
     clock = LogClock(tmp_path)
     log = tmp_path / "stdout.log"

@@ -12,6 +12,7 @@ from tests.unit.runtime.builders import RESOURCES, make_task, no_progress
 RUNNING = {"State": {"Status": "running", "Running": True, "Pid": 0, "ExitCode": 0}}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("step", "route"), [("start", "POST /containers/{}/start"), ("prepare", "GET /containers/{}/json")]
 )
