@@ -168,7 +168,8 @@ def _write_root(file, files, texts):
     texts = texts | {"/etc/passwd": "root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/nonexistent:/bin/false\n"}
     with (
         tarfile.open(fileobj=io.BytesIO(root_file_system())) as base,
-        tarfile.open(file, "w", dereference=True) as root,
+        # Each engine would compress a plain tar while it imports it.
+        tarfile.open(file, "w:gz", compresslevel=0, dereference=True) as root,
     ):
         for entry in (each for each in base if f"/{each.name}" not in texts):
             root.addfile(entry, base.extractfile(entry) if entry.isfile() else None)

@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from swarmlet.api.errors import SwarmletError
 from tests import debians
 from tests.programs import runner
 from tests.programs.cases import CASES
-from tests.programs.model import Expect
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 
-_DEPLOY, _MOVE = CASES["moved-port"].steps
-QUICK = [
-    CASES["empty-connection"],
-    # Beside other labs, the outage only has to be shorter than a wait for each replica would make it.
-    replace(
-        CASES["moved-port"], name="move", steps=[_DEPLOY, replace(_MOVE, expect=Expect(outage_seconds=60))]
-    ),
-    replace(CASES["postgres"], name="postgres-init", steps=CASES["postgres"].steps[:1], drain=None),
-]
+QUICK = [CASES["empty-connection"]]
 SLOW = [case for case in CASES.values() if case not in QUICK]
 
 

@@ -10,10 +10,22 @@ import pytest
 import requests
 
 from tests.released import RELEASES
+from tests.released.sources import LAST_RELEASE
 
-pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+FIRST_AND_LATEST = ("0461f2e", LAST_RELEASE)
+
+every_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+two_releases_by_default = pytest.mark.parametrize(
+    "release",
+    [
+        release if release.name in FIRST_AND_LATEST else pytest.param(release, marks=pytest.mark.slow)
+        for release in RELEASES
+    ],
+    ids=lambda release: release.name,
+)
 
 
+@every_release
 def test_state_directory_opens(daemons, release):
     unpack(release / "state.tar.gz", daemons)
 
@@ -22,6 +34,7 @@ def test_state_directory_opens(daemons, release):
     assert_is_whole(node, release)
 
 
+@two_releases_by_default
 def test_locked_state_directory_opens_with_its_unlock_key(daemons, release):
     unpack(release / "state-locked.tar.gz", daemons)
     node = daemons.ready("manager1")
@@ -32,6 +45,7 @@ def test_locked_state_directory_opens_with_its_unlock_key(daemons, release):
     assert_is_whole(node, release)
 
 
+@two_releases_by_default
 def test_backup_is_restored(daemons, release):
     node = daemons.ready("manager1")
 

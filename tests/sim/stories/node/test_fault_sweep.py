@@ -283,7 +283,7 @@ async def run_case(scenario, fault, position):
 @pytest.mark.parametrize(
     "scenario",
     [
-        replaced_replica,
+        pytest.param(replaced_replica, marks=pytest.mark.slow),
         job_that_ends_unseen,
         prepared_task_that_is_removed_unseen,
         container_damaged_by_a_power_loss,
