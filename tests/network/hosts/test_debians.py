@@ -1,6 +1,7 @@
 """The main job on the engines, network tools and Pythons of three Debians: one short scenario for each.
 
-All other labs run the current one. This file keeps Debian 13 covered, and in CI Debian 12 with Engine 20.10.
+All other labs run the current one. This file covers Debian 12 with Engine 20.10 in CI, and Debian 13 with
+`-m slow`.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(240)]
 
 NODES = ("manager1", "worker1")
 IMAGE = "story:1"
+TRIXIE = pytest.param("trixie", marks=pytest.mark.slow)
 REQUESTS_PER_SECOND = 60.0
 SERVER = 'busybox mkdir -p /www && echo "$VERSION $HOSTNAME" > /www/index.html && exec httpd -f -p 80 -h /www'
 
@@ -41,7 +43,7 @@ class Story:
         return (await LoadGenerator(self.urls(port), rate=1, timeout=2.0).once()).ok
 
 
-@pytest.fixture(scope="module", params=[debians.CURRENT, "trixie", debians.MACHINE])
+@pytest.fixture(scope="module", params=[debians.CURRENT, TRIXIE, debians.MACHINE])
 def story(request: pytest.FixtureRequest) -> Iterator[Story]:
     size = ("--managers", "1", "--workers", str(len(NODES) - 1))
     with running_hosts(*size, images=[IMAGE], debian=request.param) as commands:
@@ -74,7 +76,7 @@ def test_the_disk_where_containerd_has_the_images_is_watched(story: Story) -> No
     story.commands.until(lambda: not disk().get("NearlyFull"), "room again")
 
 
-@pytest.mark.parametrize("story", [debians.CURRENT, "trixie"], indirect=True)
+@pytest.mark.parametrize("story", [debians.CURRENT, TRIXIE], indirect=True)
 def test_a_file_written_on_one_host_is_invisible_to_the_others(story: Story) -> None:
     story.on("worker1", "touch", "/etc/changed")
 

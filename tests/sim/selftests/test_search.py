@@ -24,23 +24,23 @@ ROOT = Path(__file__).parents[3]
 # Several defects, each made smaller, must not take longer than a test may.
 SHRINKING = ("--shrink-minutes", "1", "--out", tempfile.gettempdir())
 QUICK_SEEDS = [
-    ("raft", "0-3"),
+    ("raft", "0-1"),
     ("weak-power", "0-1"),
     ("weather", "0-1"),
     ("cluster", "9-9"),
     ("placement", "127-127"),
-    ("gaps", "0-1"),
-    ("operator", "0-1"),
+    ("gaps", "0-0"),
+    ("operator", "0-0"),
     ("history", "0-5"),
 ]
 MORE_SEEDS = [
-    ("raft", "4-9"),
+    ("raft", "2-9"),
     ("weak-power", "2-4"),
     ("weather", "2-4"),
     ("cluster", "8-8"),
     ("placement", "7-9"),
-    ("gaps", "2-3"),
-    ("operator", "2-3"),
+    ("gaps", "1-3"),
+    ("operator", "1-3"),
     ("history", "6-23"),
     ("history", "24-35"),
 ]
