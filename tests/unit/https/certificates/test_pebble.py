@@ -18,7 +18,7 @@ from tests.freeport import free_port
 from tests.pebble import Response, needs_pebble, problem, running_pebble
 from tests.unit.https.certificates.leader import leading
 
-pytestmark = needs_pebble
+pytestmark = [needs_pebble, pytest.mark.integration]
 
 PORT = free_port()
 SWARM, OTHER, NOBODY = "127.0.0.1", "127.0.0.2", "127.0.0.3"
@@ -65,7 +65,6 @@ async def failure_of(leader, name="shop.example.com"):
     return leader.certificate(name).failure
 
 
-@pytest.mark.integration
 async def test_name_is_ordered_once_it_reaches_the_swarm_and_its_certificate_verifies(leader, pebble):
     name = "later.example.com"
     await leader.change_cluster(lambda cluster: setattr(cluster.spec.acme, "email", "ann@example.com"))
@@ -88,7 +87,6 @@ async def test_name_is_ordered_once_it_reaches_the_swarm_and_its_certificate_ver
     assert pebble.orders == [name]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("step", ["/order-plz", "/chalZ/", "/finalize-order/", "/certZ/"])
 async def test_next_leader_resumes_the_order_whose_response_was_lost(leader, pebble, step):
     arrived, replaced = threading.Event(), threading.Event()
@@ -111,7 +109,6 @@ async def test_next_leader_resumes_the_order_whose_response_was_lost(leader, peb
     assert pebble.orders == ["shop.example.com"]
 
 
-@pytest.mark.integration
 async def test_failed_challenge_is_explained_in_the_authority_s_words(leader, pebble):
     pebble.point("shop.example.com", OTHER)
     await leader.change_cluster(lambda cluster: setattr(cluster.spec.acme, "skip_check", True))
@@ -124,7 +121,6 @@ async def test_failed_challenge_is_explained_in_the_authority_s_words(leader, pe
     assert not leader.certificate("shop.example.com").HasField("order")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("form", ["seconds", "date"])
 async def test_rate_limit_is_kept_for_as_long_as_the_authority_says(leader, pebble, form):
     until = datetime.now(UTC) + timedelta(days=2)
@@ -140,7 +136,6 @@ async def test_rate_limit_is_kept_for_as_long_as_the_authority_says(leader, pebb
     assert not leader.view.cluster().acme_account.backoff_until.seconds
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("path", "response", "message"),
     [
@@ -162,7 +157,6 @@ async def test_authority_that_is_down_gets_one_order_when_it_is_back(leader, peb
     assert pebble.orders == ["shop.example.com"]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("field", "value", "message"),
     [
@@ -182,7 +176,6 @@ async def test_failure_message_names_a_wrong_ca_certificate_or_directory_url(lea
     assert message in (await failure_of(leader)).message
 
 
-@pytest.mark.integration
 async def test_authority_can_ask_for_an_early_renewal(leader, pebble, monkeypatch):
     windows = [{"start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z"}]
     later = {"start": "2090-01-01T00:00:00Z", "end": "2090-01-02T00:00:00Z"}
