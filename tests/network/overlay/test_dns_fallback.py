@@ -6,6 +6,7 @@ import fcntl
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -187,10 +188,13 @@ def test_the_waiting_fallback_of_a_release_answers_after_an_upgrade_in_place(
         os.write(fallback.stdin.fileno(), b".")
         while any(fcntl.ioctl(fallback.stdin, termios.FIONREAD, bytes(4))):
             assert fallback.poll() is None
+        # No daemon sends heartbeats here, so it would take over in the middle of a slow upgrade.
+        fallback.send_signal(signal.SIGSTOP)
         shutil.rmtree(installed / "swarmlet")
         (installed / "swarmlet").symlink_to(sources.ROOT / "swarmlet")
 
         fallback.stdin.close()
+        fallback.send_signal(signal.SIGCONT)
 
         while (found := container.run(lambda: resolve("web"))) is None:
             assert fallback.poll() is None
