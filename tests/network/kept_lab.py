@@ -29,6 +29,8 @@ IMAGE = "swarmlet.invalid/postgres:1"
 TARGET = 8000
 PORTS = {"web": (8080, 8081), "pinned": (8090, 8091)}
 """The published ports of each service. The second preserves its clients' addresses."""
+_PAST_PROBLEMS = ("gaps", "elections", "slow-disk-")
+"""`status` lists these for ten minutes or an hour after the third failure of a kind."""
 _GREETING = (
     "while read line && [ ${#line} -gt 1 ]; do :; done; "
     r'printf "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n<$NODE>\n"; exec busybox cat'
@@ -177,10 +179,20 @@ class IdleConnectionLab(RouterLab):
         followers = [node for node in NODES if node != leader]
         return (leader if victim == "leader" else followers[1]), followers[0]
 
+    def present_problems(self):
+        """The titles of the problems that `status` lists, except those that only count earlier failures."""
+        done = self.commands.binary("status", "--format", "json")
+        if not done.stdout or not (report := json.loads(done.stdout))["Current"]:
+            return [done.stderr.decode()]
+        return [each["Title"] for each in report["Problems"] if not each["ID"].startswith(_PAST_PROBLEMS)]
+
     def until_healthy(self):
-        """Waits until `status` passes, and ensures that `web` has a replica on each node."""
+        """Waits until the swarm has recovered, and ensures that `web` has a replica on each node."""
         self.commands.use_live_manager()
-        self.until(lambda: self.commands.binary("status").returncode == 0, "all is well")
+        try:
+            self.until(lambda: not self.present_problems(), "the swarm has recovered")
+        except AssertionError as error:
+            raise AssertionError(f"status lists: {self.present_problems()}") from error
         self.until(lambda: len(self.commands.tasks("web")) == len(NODES), "web has all its replicas")
         if {task["Node"] for task in self.commands.tasks("web")} != set(NODES):
             self.swarmlet("service", "rebalance", "web")
