@@ -133,19 +133,21 @@ class IdleConnectionLab(RouterLab):
                 paths["route"] = partial(_through_router, outside, f"{service}.test")
 
             def keep(path, connect):
+                # One for each task: a path on probation takes hundreds of attempts.
                 kept = _greeted(path, stack.enter_context(connect()), f"{service}.test")
-                found.append(kept)
+                if found.setdefault((path, kept.node), kept) is not kept:
+                    kept.socket.close()
                 return kept.node
 
             def reaches_all(path, connect):
                 return {keep(path, connect) for _ in nodes} == nodes
 
-            found = []
+            found = {}
             for path, connect in paths.items():
                 self.until(partial(reaches_all, path, connect), f"{path} leads to all tasks")
             for address in own:
                 keep(f"task's address {address}", partial(from_container, address))
-            yield found
+            yield list(found.values())
 
     def clients_of(self, service, node):
         """How many connections the servers in this task have."""
