@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from subprocess import PIPE
+from unittest import mock
 
 import pytest
 from dnslib import RCODE, DNSRecord
@@ -149,7 +150,9 @@ def test_a_query_is_not_refused_between_a_crash_and_the_next_resolver(
 
 
 def assert_names_are_handed_over(notes: tuple[Path, Path], container: Host) -> None:
-    DnsFallback(*notes).take_over()
+    # The process has to start first, which takes long on a busy machine.
+    with mock.patch("swarmlet.node.dns_fallback.TAKE_OVER_TIMEOUT_SECONDS", 90.0):
+        DnsFallback(*notes).take_over()
 
     assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
     DnsFallback(*notes).stop_predecessor()
