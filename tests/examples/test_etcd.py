@@ -204,7 +204,7 @@ def two_drains(programs):
 
 
 def reboot_of_all_nodes(programs):
-    assert "has run for 30s" in programs.reboot_all()
+    assert programs.reboot_all().count("monitor time, up to 30s") == len(NODES)
 
 
 def gap(programs):
