@@ -79,7 +79,7 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
         await page.sees("service db stops, and waits for manager1, which has its data")
         assert {row["Availability"] for row in lab.rows("node", "ls")} == {"Active"}
         await page.click("Drain anyway", within="dialog footer")
-        await page.sees("Done: swarmlet node update --availability drain manager1")
+        await page.sees("Begun: swarmlet node update --availability drain manager1")
 
         lab.create("loose", "--mount", "target=/data", "db:1", "sh", "-c", script)
         lab.swarmlet("service", "scale", "loose=0")

@@ -71,10 +71,10 @@ def test_dockers_clients_get_the_services_of_a_network_when_they_ask_verbosely(s
 
 
 def test_a_new_overlay_avoids_the_subnets_of_hosts_and_engines(site):
-    site.swarmlet("network", "create", "-d", "overlay", "--subnet", "10.0.1.0/24", "early")
+    site.swarmlet("network", "create", "-d", "overlay", "--subnet", "10.1.0.0/24", "early")
     site.on(MANAGER, "ip", "address", "add", "10.0.2.101/24", "dev", "eth0")
     with site.engine(WORKER) as engine:
-        pools = [docker.types.IPAMPool("10.0.1.0/24")]
+        pools = [docker.types.IPAMPool("10.1.0.0/24")]
         engine.create_network("local", ipam=docker.types.IPAMConfig(pool_configs=pools))
     site.swarmlet("network", "create", "-d", "overlay", "--subnet", "10.0.2.0/24", "chosen")
 
@@ -85,19 +85,20 @@ def test_a_new_overlay_avoids_the_subnets_of_hosts_and_engines(site):
     site.swarmlet("network", "rm", "early", "chosen")
     site.swarmlet("network", "create", "-d", "overlay", "--attachable", "other")
 
-    assert site.subnet("other") == IPv4Network("10.0.3.0/24")
+    # Past the /16 around the manager's new address, and past the network of the worker's engine.
+    assert site.subnet("other") == IPv4Network("10.1.1.0/24")
 
 
 def test_a_network_that_clashes_says_with_what_and_leaves_the_others_alone(site):
     before = site.until(
         lambda: site.engine_networks(WORKER).get("other"), "the engine has the unused network"
     )
-    site.swarmlet("network", "create", "-d", "overlay", "--subnet", "10.0.1.0/24", "clashing")
+    site.swarmlet("network", "create", "-d", "overlay", "--subnet", "10.1.0.0/24", "clashing")
 
     site.serve("rejected", WORKER, "--detach", "--network", "clashing", "--restart-condition", "none")
 
     error = site.until(lambda: site.commands.errors("rejected"), "the rejection")
-    assert "overlaps the engine's network local (10.0.1.0/24)" in error
+    assert "overlaps the engine's network local (10.1.0.0/24)" in error
     assert site.engine_networks(WORKER)["other"]["Id"] == before["Id"]
     site.swarmlet("service", "rm", "rejected")
 
