@@ -6,6 +6,7 @@ A cut machine stays cut while it is off: a file in its directory records the cut
 from __future__ import annotations
 
 import contextlib
+import socket
 import time
 from pathlib import Path
 
@@ -56,11 +57,11 @@ class Switch:
             with contextlib.suppress(FailedPrecondition):  # there is none before the first boot
                 monitor.execute(self._monitor, "netdev_del", {"id": old})
         address = {"type": "unix", "path": str(path)}
-        for backend in (
-            {"type": "stream", "id": link, "server": True, "addr": address},
-            {"type": "hubport", "id": node.name, "hubid": 0, "netdev": link},
-        ):
-            monitor.execute(self._monitor, "netdev_add", backend)
+        stream = {"type": "stream", "id": link, "server": True, "addr": address}
+        monitor.execute(self._monitor, "netdev_add", stream)
+        _await_listener(path)
+        port = {"type": "hubport", "id": node.name, "hubid": 0, "netdev": link}
+        monitor.execute(self._monitor, "netdev_add", port)
         self.update_link(node)
         return path
 
@@ -98,3 +99,24 @@ class Switch:
 
     def _is_running(self) -> bool:
         return bool(pidfiles.find(self._layout.directory, self._name))
+
+
+def _await_listener(path: Path) -> None:
+    """Returns when the socket of a new port is ready for a machine. Raises Unavailable.
+
+    QEMU answers `netdev_add` before it listens, and a machine tries to connect only once.
+    """
+    deadline = time.monotonic() + _START_TIMEOUT_SECONDS
+    while True:
+        try:
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.settimeout(_START_TIMEOUT_SECONDS)
+                probe.connect(str(path))
+                # A port serves one connection at a time, so wait until QEMU has closed this one.
+                probe.shutdown(socket.SHUT_WR)
+                probe.recv(1)
+                return
+        except OSError as error:
+            if time.monotonic() > deadline:
+                raise Unavailable(f"the lab's switch does not listen at {path}: {error}") from error
+            time.sleep(_POLL_SECONDS)

@@ -56,6 +56,16 @@ def plan(real_qemu, lab_directory):
     return made
 
 
+@pytest.mark.integration
+def test_a_new_port_takes_a_connection_at_once(plan):
+    hub = switch.Switch(plan)
+
+    # QEMU begins to listen in a thread of its own, which is only sometimes late.
+    for _ in range(100):
+        with Wire(hub.plug(plan.nodes[0])).socket as connection:
+            assert connection.getpeername().endswith("link.sock")
+
+
 def test_a_machine_that_sent_frames_while_alone_reaches_those_that_boot_later(plan):
     hub = switch.Switch(plan)
     one = Wire(hub.plug(plan.nodes[0]))
