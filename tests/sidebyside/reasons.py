@@ -44,6 +44,8 @@ REASONS: Final = (
     ),
     (r"network create .*nonsense", "nvalid", "in the words of newer engines"),
     (r".*--filter nothing=1", "nvalid filter", "in the words of newer engines"),
+    (r"service create .*twins", "duplicate published ports provided", "says which port"),
+    (r"service update|stack deploy", "^no task of .* is replaced", "Docker is silent about a rebuilt image"),
     (r"service ps .* job", "job", "Docker numbers them from 0, which reads as a node's id"),
     (r"service ps .* lost", "no suitable node", "says which constraint"),
     (
