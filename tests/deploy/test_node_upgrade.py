@@ -153,8 +153,8 @@ def test_nodes_are_upgraded_one_by_one_keeping_their_specs_and_all_requests(clie
 
 @pytest.mark.parametrize(
     "release",
-    ["0de3fd11", "216062fb", "260df056", "c7be2a5a", "828cfa1c", "5497ce71", "99089e0f"],
-    ids=["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"],
+    ["0de3fd11", "216062fb", "260df056", "c7be2a5a", "828cfa1c", "5497ce71", "99089e0f", "6be63cee"],
+    ids=["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10"],
 )
 def test_a_project_keeps_its_images_uploads_and_backups(client, release, tmp_path):
     manager, worker = map(client.machines.address, NODES)
