@@ -135,7 +135,7 @@ async def test_a_network_can_set_its_own_mtu(bare: Cluster) -> None:
 
 async def test_path_mtu_discovery_works_after_the_underlays_mtu_shrinks(pair: Cluster) -> None:
     for name in ("one", "two"):
-        ip("-n", pair.segment.hosts[name].namespace.path.name, "link", "set", "eth0", "mtu", "1300")
+        ip("-n", pair.segment.hosts[name].namespace.path.name, "link", "set", "eth0", "mtu", "1400")
         await pair.sync(name)
     receiver = pair.nodes["two"].containers[B.address]
     listener = receiver.run(lambda: socket.create_server((B.address, PORT)))
@@ -143,7 +143,7 @@ async def test_path_mtu_discovery_works_after_the_underlays_mtu_shrinks(pair: Cl
     with container(pair, A).connect(B.address, PORT, UDP) as datagrams:
         datagrams.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_DO)
         assert await asyncio.to_thread(_refused_size, datagrams, 1400)
-        assert datagrams.getsockopt(socket.IPPROTO_IP, IP_MTU) == 1250
+        assert datagrams.getsockopt(socket.IPPROTO_IP, IP_MTU) == 1350
     with listener, container(pair, A).connect(B.address, PORT) as sender:
         accepted, _ = listener.accept()
         with accepted:
