@@ -406,7 +406,7 @@ class NoProxy:
         return
 
     async def expose(
-        self, task_id: str, addresses: Sequence[pb.EndpointAddress]
+        self, task: pb.Task, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
         return addresses
 

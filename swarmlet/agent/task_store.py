@@ -128,12 +128,14 @@ class TableFile:
         except DecodeError:
             log.warning("the last endpoint table is damaged and not used", path=str(self._path))
             return None
+        other_nodes = {node.node_id: node for node in known.nodes_without_overlays}
         return EndpointTable(
             list(known.services),
             {network.id: network for network in known.networks},
             {node.node_id: node for node in known.nodes},
             publish_ipv6=known.publish_ipv6,
             overlay_filter=known.overlay_filter,
+            nodes_without_overlays=other_nodes if known.lists_all_nodes else None,
         )
 
     def save(self, table: EndpointTable) -> None:
@@ -144,6 +146,8 @@ class TableFile:
             nodes=table.nodes.values(),
             publish_ipv6=table.publish_ipv6,
             overlay_filter=table.overlay_filter,
+            nodes_without_overlays=(table.nodes_without_overlays or {}).values(),
+            lists_all_nodes=table.nodes_without_overlays is not None,
         )
         try:
             _replace(self._path, bytes([len(self._boot_id)]) + self._boot_id + known.SerializeToString())

@@ -354,7 +354,7 @@ class TaskMachine:
     async def _expose(self) -> Sequence[pb.EndpointAddress]:
         """Makes the task reachable through the service proxy, and returns its addresses."""
         try:
-            return await self._network.expose(self.task.id, self.controller.endpoint_addresses())
+            return await self._network.expose(self.task, self.controller.endpoint_addresses())
         except OSError as error:
             raise TaskFailed(f"cannot make the task reachable: {error}") from error
 

@@ -71,8 +71,9 @@ class Worker:
         self._services: dict[str, pb.ServiceEndpoints] = {}
         self._networks: dict[str, pb.Network] = {}
         self._nodes: dict[str, pb.NodeAddress] = {}
+        self._nodes_without_overlays: dict[str, pb.NodeAddress] = {}
         self._overlay_keys: pb.OverlayKeys | None = None
-        self._publish_ipv6 = self._overlay_filter = False
+        self._publish_ipv6 = self._overlay_filter = self._lists_all_nodes = False
         self.services_digest = self.nodes_digest = b""
         """The manager's digests of the services and nodes that it has sent here; see `Assignments`."""
         self._secrets: dict[str, pb.Secret] = {}
@@ -112,6 +113,7 @@ class Worker:
             self._overlay_keys = None
             self._publish_ipv6 = assignments.publish_ipv6
             self._overlay_filter = assignments.overlay_filter
+            self._lists_all_nodes = assignments.lists_all_nodes
             self._secrets.clear()
             self._configs.clear()
         secrets = {secret.id: secret for secret in assignments.secrets}
@@ -128,6 +130,8 @@ class Worker:
         _update(self._networks, assignments.removed_network_ids, networks)
         nodes = {node.node_id: node for node in assignments.nodes}
         _update(self._nodes, assignments.removed_node_ids, nodes)
+        other_nodes = {node.node_id: node for node in assignments.nodes_without_overlays}
+        _update(self._nodes_without_overlays, [*assignments.removed_node_ids, *nodes], other_nodes)
         self.services_digest = assignments.services_digest or self.services_digest
         self.nodes_digest = assignments.nodes_digest or self.nodes_digest
         if assignments.HasField("overlay_keys"):
@@ -150,6 +154,7 @@ class Worker:
             self._overlay_keys,
             publish_ipv6=self._publish_ipv6,
             overlay_filter=self._overlay_filter,
+            nodes_without_overlays=dict(self._nodes_without_overlays) if self._lists_all_nodes else None,
         )
 
     def _keep(self, assignments: pb.Assignments) -> None:
@@ -165,6 +170,7 @@ class Worker:
         self._services = {service_id: self._services[service_id] for service_id in kept}
         if not assignments.keeps_nodes:
             self._nodes.clear()
+            self._nodes_without_overlays.clear()
 
     def _check_tasks(self) -> None:
         """Starts background checks that report which tasks are still alive, once per return from Down."""

@@ -19,7 +19,7 @@ from swarmlet.monitoring.health import failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.nodes.availability import availability_for
-from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.services.revision import Revision, has_stale_gateway
 from swarmlet.rules.tasks.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
 from swarmlet.rules.tasks.waits import stopping_tasks, wait_of
 from swarmlet.util.plurals import counted
@@ -64,11 +64,15 @@ class Rollouts:
             self._specs.pop(stored.task.id, None)
         elif kind == "service":
             # Copies: a part of a message would keep the whole response in memory.
-            self._services[stored.service.id] = pb.Service(spec=stored.service.spec)
+            self._services[stored.service.id] = pb.Service(
+                spec=stored.service.spec, has_left_ingress=stored.service.has_left_ingress
+            )
         elif kind == "node":
             self._note_node(stored.node)
         elif kind == "task":
             specs = pb.Task(spec=stored.task.spec, endpoint=pb.Endpoint(spec=stored.task.endpoint.spec))
+            for attachment in stored.task.networks_attachments:
+                specs.networks_attachments.add().network.spec.CopyFrom(attachment.network.spec)
             encoded = specs.SerializeToString(deterministic=True)
             if (shared := self._shared.get(encoded)) is None:
                 shared = self._shared[encoded] = _Specs(encoded)
@@ -127,6 +131,20 @@ class Rollouts:
             and availability_for(self._nodes[task.node_id], task.endpoint.spec) == pb.NODE_AVAILABILITY_DRAIN
         }
         return sorted(map(self._hostname, node_ids))
+
+    def with_stale_gateways(self) -> list[str]:
+        """Names the services whose tasks an older leader left a way out of internal networks."""
+        return [
+            service.spec.name
+            for service_id, service in self._services.items()
+            if not service.has_left_ingress
+            and any(
+                is_occupying(task)
+                and has_stale_gateway(self._specs[task.id].task, service.spec.endpoint_spec)
+                for slot in self.slots(service_id)
+                for task in slot.tasks
+            )
+        ]
 
     def _hostname(self, node_id: str) -> str:
         node = self._nodes.get(node_id, pb.Node())

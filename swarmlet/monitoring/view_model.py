@@ -212,7 +212,12 @@ class ViewModel:
 
     def notes(self) -> list[str]:
         """Returns what users should know although it is no problem, as of the last `changes`."""
-        return limits_notes(self._rows["node"].values(), self.problems)
+        gateway_notes = (
+            f"{name} is only on internal networks, but its tasks have kept the way out that came with a port "
+            f'or a route. Close it with "swarmlet service update --force {name}".'
+            for name in sorted(self._rollouts.with_stale_gateways())
+        )
+        return [*limits_notes(self._rows["node"].values(), self.problems), *gateway_notes]
 
     def down_services(self) -> list[str]:
         """Returns the names of the services that no task serves, even before that is a problem."""

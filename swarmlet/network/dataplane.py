@@ -223,6 +223,7 @@ class KernelDataplane:
         """Adds the address book's report, the port conflicts and the data path to the node's description."""
         description.nodes_without_tcp[:] = self._tcp_probes.failing
         description.host_addresses[:] = self._host_addresses
+        description.publishes_in_kernel = self._ports.uses_kernel
         self._addresses.describe(description)
         description.port_conflicts[:] = self._reservation.problems
         if self.data_path is not None:

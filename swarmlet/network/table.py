@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
@@ -50,13 +52,15 @@ class EndpointTable:
     """By id: those that the node has a task on, and the ingress network."""
     nodes: Mapping[str, pb.NodeAddress] = field(default_factory=dict)
     """By id: where nodes, this one included, receive VXLAN packets. Only nodes that have the networks in
-    their kernel are listed, and only they receive the list."""
+    their kernel are listed."""
     overlay_keys: pb.OverlayKeys | None = field(default=None, repr=False)
     """The keys of encrypted networks; None: not known (yet). Never stored on disk."""
     publish_ipv6: bool = False
     """Whether ports that are published on all addresses are published on those of IPv6 too."""
     overlay_filter: bool = False
     """Whether VXLAN packets are accepted only from the addresses of `nodes`."""
+    nodes_without_overlays: Mapping[str, pb.NodeAddress] | None = None
+    """By id: the other nodes. None if the leader is of 0.10 or older, and does not list them."""
     verdicts: Verdicts = Verdicts()
     """Added by the node itself. Never stored on disk."""
 
@@ -70,10 +74,50 @@ class EndpointTable:
         """The ingress network's id; empty without one."""
         return next((network.id for network in self.networks.values() if network.spec.ingress), "")
 
+    def needs_relay(self, endpoint: pb.TaskEndpoint) -> bool:
+        """Whether the task serves published ports, but cannot be reached over the ingress network."""
+        ingress = (network for network in endpoint.networks if network.network_id == self.ingress_id)
+        if any(network.addresses for network in ingress):
+            return endpoint.node_id not in self.nodes
+        # A task from before the service's first port serves none, and has no addresses.
+        return bool(endpoint.addresses)
+
+    def may_be_proxied(self, service: pb.ServiceEndpoints) -> bool:
+        """Whether some node's daemon, and not its kernel, may forward the service's published ports."""
+        return self._has_proxying_node or any(map(self.needs_relay, service.endpoints))
+
+    def may_be_node(self, address: str) -> bool:
+        """Whether packets from this IP address come from a node. An older leader leaves that unknown."""
+        ip = _parse_ip(address)
+        return self.nodes_without_overlays is None or ip.is_loopback or ip in self._node_ips
+
+    @cached_property
+    def _has_proxying_node(self) -> bool:
+        """Whether some node may forward all published ports in its daemon."""
+        if self.nodes_without_overlays is None or self.nodes_without_overlays or not self.ingress_id:
+            return True
+        return not all(node.publishes_in_kernel for node in self.nodes.values())
+
+    @cached_property
+    def _node_ips(self) -> set[IPv4Address | IPv6Address]:
+        node_ips = set()
+        for node in (*self.nodes.values(), *(self.nodes_without_overlays or {}).values()):
+            for address in (node.address, *node.other_addresses):
+                # A node may advertise a name.
+                with suppress(ValueError):
+                    node_ips.add(_parse_ip(address))
+        return node_ips
+
     def preserves_ipv6(self, ports: Iterable[pb.PortConfig]) -> bool:
         """Whether one of these ports has source=preserve and is published over IPv6."""
         preserving = (port for port in ports if port.source == pb.PORT_SOURCE_PRESERVE)
         return any(ipv6_address(port.host_ip, publish_ipv6=self.publish_ipv6) for port in preserving)
+
+
+def _parse_ip(address: str) -> IPv4Address | IPv6Address:
+    """Parses an IP address; an IPv4-mapped one becomes IPv4. Raises ValueError."""
+    ip = ip_address(address)
+    return ip.ipv4_mapped or ip if isinstance(ip, IPv6Address) else ip
 
 
 class ServiceReader(Generic[T]):
@@ -109,7 +153,7 @@ class ServiceProxy(Protocol):
         """
 
     async def expose(
-        self, task_id: str, addresses: Sequence[pb.EndpointAddress]
+        self, task: pb.Task, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
         """Makes a running task reachable from every node, and returns where. Raises OSError.
 

@@ -853,6 +853,7 @@ class NodeAddress(_message.Message):
     INGRESS_IPV6_FIELD_NUMBER: _builtins.int
     IS_DOWN_FIELD_NUMBER: _builtins.int
     OTHER_ADDRESSES_FIELD_NUMBER: _builtins.int
+    PUBLISHES_IN_KERNEL_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     """The host that the node's VXLAN packets are sent to."""
@@ -862,6 +863,8 @@ class NodeAddress(_message.Message):
     """As in EngineDescription."""
     is_down: _builtins.bool
     """The leader has marked it as down, so nodes need not report that it does not answer."""
+    publishes_in_kernel: _builtins.bool
+    """As in NodeDescription."""
     @_builtins.property
     def other_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Further addresses that its VXLAN packets may come from."""
@@ -875,10 +878,11 @@ class NodeAddress(_message.Message):
         ingress_ipv6: _builtins.bool = ...,
         is_down: _builtins.bool = ...,
         other_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        publishes_in_kernel: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "ingress_ipv6", b"ingress_ipv6", "is_down", b"is_down", "node_id", b"node_id", "other_addresses", b"other_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "ingress_ipv6", b"ingress_ipv6", "is_down", b"is_down", "node_id", b"node_id", "other_addresses", b"other_addresses", "publishes_in_kernel", b"publishes_in_kernel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1014,6 +1018,8 @@ class Assignments(_message.Message):
     ROUTER_FIELD_NUMBER: _builtins.int
     PUBLISH_IPV6_FIELD_NUMBER: _builtins.int
     OVERLAY_FILTER_FIELD_NUMBER: _builtins.int
+    NODES_WITHOUT_OVERLAYS_FIELD_NUMBER: _builtins.int
+    LISTS_ALL_NODES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     complete: _builtins.bool
     """Replaces everything; otherwise only what is named changes."""
@@ -1024,6 +1030,8 @@ class Assignments(_message.Message):
     publish_ipv6: _builtins.bool
     """When complete: as in ClusterSpec."""
     overlay_filter: _builtins.bool
+    lists_all_nodes: _builtins.bool
+    """When complete: the leader sends `nodes_without_overlays`."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Task]: ...
     @_builtins.property
@@ -1066,6 +1074,10 @@ class Assignments(_message.Message):
 
     @_builtins.property
     def router(self) -> Global___RouterAssignments: ...
+    @_builtins.property
+    def nodes_without_overlays(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeAddress]:
+        """Like `nodes`, and also removed by `removed_node_ids`. Apart from them, since older agents would send them VXLAN packets."""
+
     def __init__(
         self,
         *,
@@ -1092,10 +1104,12 @@ class Assignments(_message.Message):
         router: Global___RouterAssignments | None = ...,
         publish_ipv6: _builtins.bool = ...,
         overlay_filter: _builtins.bool = ...,
+        nodes_without_overlays: _abc.Iterable[Global___NodeAddress] | None = ...,
+        lists_all_nodes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["overlay_keys", b"overlay_keys", "router", b"router"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "overlay_filter", b"overlay_filter", "overlay_keys", b"overlay_keys", "publish_ipv6", b"publish_ipv6", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "router", b"router", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "lists_all_nodes", b"lists_all_nodes", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "nodes_without_overlays", b"nodes_without_overlays", "overlay_filter", b"overlay_filter", "overlay_keys", b"overlay_keys", "publish_ipv6", b"publish_ipv6", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "router", b"router", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1758,12 +1758,15 @@ class NodeDescription(_message.Message):
     NODES_WITHOUT_TCP_FIELD_NUMBER: _builtins.int
     MEMORY_PRESSURE_FIELD_NUMBER: _builtins.int
     HOST_ADDRESSES_FIELD_NUMBER: _builtins.int
+    PUBLISHES_IN_KERNEL_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
     """The highest feature level that this version knows."""
     reboot_required: _builtins.bool
     """The host has /run/reboot-required, as Debian and Ubuntu have after an update of the kernel."""
+    publishes_in_kernel: _builtins.bool
+    """Its kernel forwards published ports. Otherwise its daemon does, or the node is of 0.10 or older and does not say."""
     @_builtins.property
     def platform(self) -> _specs_pb2.Platform: ...
     @_builtins.property
@@ -1814,7 +1817,7 @@ class NodeDescription(_message.Message):
     def memory_pressure(self) -> Global___MemoryPressure: ...
     @_builtins.property
     def host_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The host's IPv4 addresses, without those of its engine's bridges. Only on nodes with overlays."""
+        """The host's IPv4 addresses, without those of its engine's bridges."""
 
     def __init__(
         self,
@@ -1842,10 +1845,11 @@ class NodeDescription(_message.Message):
         nodes_without_tcp: _abc.Iterable[_builtins.str] | None = ...,
         memory_pressure: Global___MemoryPressure | None = ...,
         host_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        publishes_in_kernel: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "memory_pressure", b"memory_pressure", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "host_addresses", b"host_addresses", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "host_addresses", b"host_addresses", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "publishes_in_kernel", b"publishes_in_kernel", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2811,11 +2815,14 @@ class Service(_message.Message):
     FATAL_PROBE_DIGEST_FIELD_NUMBER: _builtins.int
     SKIPS_PROBE_FIELD_NUMBER: _builtins.int
     LOST_DEPLOYMENT_AT_FIELD_NUMBER: _builtins.int
+    HAS_LEFT_INGRESS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     fatal_probe_digest: _builtins.bytes
     """The revision of which a task has ended just after its probe. Its further tasks get none."""
     skips_probe: _builtins.bool
     """That revision has proved to be good without probes, so no revision gets them."""
+    has_left_ingress: _builtins.bool
+    """A change has removed its last port or route. Leaders of 0.10 and older did not record that."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -2938,10 +2945,11 @@ class Service(_message.Message):
         fatal_probe_digest: _builtins.bytes = ...,
         skips_probe: _builtins.bool = ...,
         lost_deployment_at: _timestamp_pb2.Timestamp | None = ...,
+        has_left_ingress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "callers", b"callers", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "fatal_probe_digest", b"fatal_probe_digest", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "later_services", b"later_services", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "skips_probe", b"skips_probe", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "callers", b"callers", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "fatal_probe_digest", b"fatal_probe_digest", "follow_status", b"follow_status", "gate", b"gate", "has_left_ingress", b"has_left_ingress", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "later_services", b"later_services", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "skips_probe", b"skips_probe", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -281,7 +281,7 @@ class Dispatcher:
             session.info_changed()
         if change.differs(change_filters.manager_address):
             self._send_info()
-        if change.differs(change_filters.address_facts) and self._refresh_address(node.id):
+        if self._refresh_address(node.id):
             self.sessions.addresses_changed()
         entries: list[str] = []
         if change.differs(change_filters.endpoint_facts):

@@ -71,7 +71,7 @@ def _replaced_servers(view: Tables, spec: pb.ServiceSpec) -> list[pb.Task]:
     if placed - set(map(slot_of, servers)):
         # The update begins with the replicas that do not run, and waits for them.
         return []
-    revision = Revision(pb.Service(spec=spec), view.nodes.get)
+    revision = Revision.after(service.spec, spec, view.nodes.get)
     return servers if all(map(revision.is_outdated, servers)) else []
 
 

@@ -29,7 +29,7 @@ def fewer_replicas(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     if outcome.left_out or not _have_own_data(outcome):
         return
     running = [slot.task for slot in outcome.slots if is_running(slot.task)]
-    revision = Revision(pb.Service(spec=spec), trial.view.nodes.get)
+    revision = Revision.after(former.spec, spec, trial.view.nodes.get)
     if spec.name in trial.change.specs:
         config = spec.rollback_config if trial.change.request.is_rollback else spec.update_config
         is_given = spec.HasField("rollback_config" if trial.change.request.is_rollback else "update_config")

@@ -266,13 +266,10 @@ def own_attachment(table: EndpointTable, node_id: str) -> IngressNetwork | None:
 
 def in_kernel(table: EndpointTable) -> list[pb.ServiceEndpoints]:
     """The services with published ports whose tasks are all reached over the ingress network."""
-    ingress_id = table.ingress_id
     return [
         service
         for service in table.publishing
-        if all(
-            _is_on(endpoint, ingress_id, table) for endpoint in service.endpoints if endpoint.state in SERVING
-        )
+        if not any(table.needs_relay(endpoint) for endpoint in service.endpoints if endpoint.state in SERVING)
     ]
 
 
@@ -303,9 +300,3 @@ def _ingress_addresses(table: EndpointTable, nodes: Iterable[pb.NodeAddress]) ->
 
 def _mesh_ports_of(services: Iterable[pb.ServiceEndpoints]) -> list[pb.PortConfig]:
     return [port for service in services for port in mesh_ports(service.ports)]
-
-
-def _is_on(endpoint: pb.TaskEndpoint, network_id: str, table: EndpointTable) -> bool:
-    """Whether the task has an address on the network, and its node has overlays."""
-    has_address = any(network.network_id == network_id and network.addresses for network in endpoint.networks)
-    return has_address and endpoint.node_id in table.nodes

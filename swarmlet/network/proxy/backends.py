@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -56,6 +56,8 @@ class Route:
     """Only with a `Dialer`."""
     unreachable: frozenset[Backend] = frozenset()
     """Those of `draining` that may never answer."""
+    admits: Callable[[str], bool] = lambda _client_address: True
+    """Whether a client with this IP address is served."""
 
 
 def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
@@ -133,6 +135,9 @@ class BackendPool:
     @property
     def preserves_source(self) -> bool:
         return self._route.preserves_source
+
+    def admits(self, client_address: str) -> bool:
+        return self._route.admits(client_address)
 
     @property
     def is_idle(self) -> bool:

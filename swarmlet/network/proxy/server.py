@@ -41,6 +41,7 @@ NO_SUCH_ADDRESS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The host lacks the address, or IPv6 altogether."""
 
 Listener = asyncio.Server | UdpForwarder
+ConnectionFactory = Callable[[BackendPool], ClientConnection]
 
 log = structlog.get_logger(__name__)
 
@@ -50,7 +51,7 @@ async def listen(
     host: str,
     port: int,
     pool: BackendPool,
-    connection: Callable[[BackendPool], ClientConnection],
+    connection: ConnectionFactory,
     *,
     dualstack: bool = False,
 ) -> tuple[Listener, int]:
@@ -179,9 +180,17 @@ class PortProxy:
 class Listeners:
     """The places where this process listens, each with its backends."""
 
-    def __init__(self, dialer: Dialer | None = None, *, everywhere: str = "") -> None:
+    def __init__(
+        self,
+        dialer: Dialer | None = None,
+        *,
+        everywhere: str = "",
+        connection: ConnectionFactory | None = None,
+    ) -> None:
         """`everywhere`: the address for ports that name none. It is an error if the host lacks that one."""
         self._dialer = dialer
+        # With a dialer, IPv4 is the kernel's. Like it, refuse clients at once while there is no task.
+        self._connection = connection or partial(ClientConnection, wait_seconds=0 if dialer else WAIT_SECONDS)
         self._everywhere = everywhere
         self._ports: dict[Place, _Port] = {}
         # Ports that are gone may still hold connections.
@@ -199,7 +208,9 @@ class Listeners:
             known = self._ports.get(place)
             if known is None:
                 is_everywhere = place.address == self._everywhere
-                known = self._ports[place] = _Port(place, self._dialer, is_everywhere=is_everywhere)
+                known = self._ports[place] = _Port(
+                    place, self._dialer, self._connection, is_everywhere=is_everywhere
+                )
                 opened.append(known)
             known.pool.update(route)
         for number, port in enumerate(opened, 1):
@@ -235,9 +246,12 @@ class Listeners:
 class _Port:
     """One published port: its listener and its backends."""
 
-    def __init__(self, place: Place, dialer: Dialer | None, *, is_everywhere: bool) -> None:
+    def __init__(
+        self, place: Place, dialer: Dialer | None, connection: ConnectionFactory, *, is_everywhere: bool
+    ) -> None:
         """`is_everywhere`: every node publishes it, not only those that have the address."""
         self.pool = BackendPool(dialer)
+        self._connection = connection
         self.error = ""
         self.address = place.address
         self._is_everywhere = is_everywhere
@@ -275,13 +289,11 @@ class _Port:
         if self._closed:
             return
         protocol, number = self._published
-        # With a dialer, IPv4 is the kernel's. Like it, refuse clients at once while there is no task.
-        connection = partial(ClientConnection, wait_seconds=0 if self.pool.dialer else WAIT_SECONDS)
         try:
             if protocol == pb.PORT_PROTOCOL_SCTP:
                 raise OSError("this node's proxy forwards TCP and UDP only")
             listener, _ = await listen(
-                protocol, self.address, number, self.pool, connection, dualstack=self._is_everywhere
+                protocol, self.address, number, self.pool, self._connection, dualstack=self._is_everywhere
             )
         except OSError as error:
             if error.errno in NO_SUCH_ADDRESS and not self._is_everywhere:

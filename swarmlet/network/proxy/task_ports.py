@@ -1,7 +1,4 @@
-"""Ports of this node that lead to its tasks: relays for other nodes, and ports published in host mode.
-
-A task's loopback or bridge address means nothing elsewhere. So a relay listens on the node's address, one for
-each target port, in a range that firewalls between nodes can let through.
+"""Ports of this node that lead straight to its tasks: those that are published in host mode.
 
 The engine publishes the ports of containers in host mode, this module those of programs. A program may as
 well listen on the host's port itself. So a port with a fixed number is published only once the program
@@ -15,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,12 +25,11 @@ from swarmlet.network.proxy.port_probes import is_here, refusals
 from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, until_idle
 from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.rules.services.port_targets import ALL_IPV6, is_ipv6_only
-from swarmlet.transport.addresses import is_loopback
 from swarmlet.util.backoff import Backoff
 from swarmlet.util.listeners import sockets_at
 
 RELAY_PORTS = range(23000, 24000)
-"""Below the ports that the system assigns to outgoing connections."""
+"""For `proxy.relays`. They are below the ports that the system assigns to outgoing connections."""
 _EXPOSED_AT_ONCE_MAX = 50
 POLL_SECONDS, POLL_SECONDS_MAX = 0.02, 1.0
 """The wait between two checks whether the program listens; longer each time."""
@@ -74,14 +69,13 @@ class TaskPorts:
         self._ipv6: dict[str, _Ipv6Side] = {}
         self._host_ports: dict[str, list[pb.PortConfig]] = {}
         self._publishes_ipv6 = False
-        self._relay_ports = itertools.cycle(RELAY_PORTS)
 
     async def expose(
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
-        """Opens the task's relays and host-mode ports, and returns addresses that any node can dial.
+        """Opens the task's host-mode ports, and returns copies of its addresses.
 
-        The result's `host_ports` have their assigned numbers. Raises OSError.
+        Their `host_ports` have their assigned numbers. Raises OSError.
         """
         self.withdraw(task_id)
         held = self._held[task_id] = []
@@ -92,7 +86,6 @@ class TaskPorts:
         dialer = self.dialer_of(sandbox, targets) if sandbox and self.dialer_of is not None else None
         held.extend(filter(None, [dialer]))
         exposed = []
-        exhausted: set[int] = set()
         for number, address in enumerate(addresses, 1):
             if number % _EXPOSED_AT_ONCE_MAX == 0:
                 await asyncio.sleep(0)
@@ -111,10 +104,6 @@ class TaskPorts:
                     held.append(asyncio.create_task(self._publish_when_listening(held, ipv6, pool, port)))
                 else:
                     await self._publish(held, ipv6, pool, port, port.host_ip or self._listen_address)
-            # In a lab (a node on a loopback address) all nodes share this host.
-            if address.address != self._node_address and not is_loopback(self._node_address):
-                found.port = await self._relay(held, pool, address.protocol, exhausted)
-                found.address = self._node_address
         return exposed
 
     def host_mode_ports(self) -> list[pb.PortConfig]:
@@ -174,29 +163,6 @@ class TaskPorts:
         if self._publishes_ipv6:
             await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
-    async def _relay(
-        self, held: _Resources, pool: BackendPool, protocol: pb.PortProtocol.ValueType, exhausted: set[int]
-    ) -> int:
-        """Listens on the next free relay port; on any if all are taken, although a firewall may block it.
-
-        `exhausted` collects the protocols without a free relay port, so that a range searches only once.
-        """
-        host = self._address_for_others()
-        # One by one, so that a port that was just released is the last to be used again: a node that was
-        # unreachable may still send clients of another service there.
-        for port in itertools.islice(self._relay_ports, 0 if protocol in exhausted else len(RELAY_PORTS)):
-            try:
-                return await _listen(held, pool, protocol, (host, port), dualstack=True)
-            except OSError as error:
-                if error.errno != errno.EADDRINUSE:
-                    raise
-        exhausted.add(protocol)
-        return await _listen(held, pool, protocol, (host, 0), dualstack=True)
-
-    def _address_for_others(self) -> str:
-        """Where to listen for other nodes. Behind a router, as in a cloud, the host lacks `node_address`."""
-        return self._node_address if is_here(self._node_address) else self._listen_address
-
     async def _publish_when_listening(
         self, held: _Resources, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig
     ) -> None:
@@ -206,7 +172,8 @@ class TaskPorts:
         while not await _is_listening(program, port.protocol):  # noqa: ASYNC110 - no event tells of it
             await asyncio.sleep(backoff.next_seconds())
         name = str(PublishedPort(port.protocol, port.published_port))
-        for host in [port.host_ip] if port.host_ip else [self._listen_address, self._address_for_others()]:
+        fallback_host = address_for_others(self._node_address, self._listen_address)
+        for host in [port.host_ip] if port.host_ip else [self._listen_address, fallback_host]:
             try:
                 await self._publish(held, ipv6, pool, port, host)
                 return
@@ -217,6 +184,11 @@ class TaskPorts:
         log.info(
             "a port is already in use, by the task's program or another one", port=name, task=program.task_id
         )
+
+
+def address_for_others(node_address: str, listen_address: str) -> str:
+    """Where to listen for other nodes. Behind a router, as in a cloud, the host lacks `node_address`."""
+    return node_address if is_here(node_address) else listen_address
 
 
 async def _is_listening(program: Backend, protocol: pb.PortProtocol.ValueType) -> bool:

@@ -71,6 +71,9 @@ class ClientConnection(asyncio.Protocol):
         self._client = cast(asyncio.Transport, transport)
         _set_up(self._client)
         self._address = transport.get_extra_info("peername") or ("::", 0)
+        if not self._pool.admits(self._address[0]):
+            self._refuse()
+            return
         if ":" in self._address[0]:
             if len(self._ipv6_clients) >= IPV6_CLIENTS_MAX:
                 self._refuse()

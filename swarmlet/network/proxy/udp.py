@@ -79,6 +79,8 @@ class UdpForwarder:
             flow.close()
             flow = None
         if flow is None:
+            if not self.pool.admits(client.address[0]):
+                return
             try:
                 flow = _Flow(self, client, tried, first)
             except OSError as error:

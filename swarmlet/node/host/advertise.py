@@ -193,7 +193,7 @@ def address_from_here(address: str, advertised: str, listen_addr: str) -> str:
 
 def unreachable_warning(advertised: str) -> str:
     """The warning for a new manager that does not reach itself at its advertised address."""
-    own = ", ".join(ip for _, ip in _host_addresses())
+    own = ", ".join(reachable_addresses())
     return (
         f"this node cannot reach itself at {advertised}, the address that other nodes will use. Unless it "
         f"leads here from outside, run `swarmlet swarm leave --force`, and then `swarmlet swarm init "
@@ -245,6 +245,11 @@ def _address_of_interface(requested: str, port: int, kind: str = "advertise") ->
     raise InvalidArgument(
         f"{kind} address must be a non-zero IP address or network interface (with optional port number)"
     )
+
+
+def reachable_addresses() -> list[str]:
+    """Returns this host's IPv4 addresses that others may reach."""
+    return [ip for _, ip in _host_addresses()]
 
 
 def _host_addresses() -> list[tuple[str, str]]:

@@ -23,22 +23,25 @@ import structlog
 from swarmlet.agent.task_store import BOOT_ID, TableFile
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.networks import HOST_ADDRESSES_MAX
 from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.open_requests import wait_for_requests
 from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
 from swarmlet.network.proxy.port_probes import listens_or_refuses
+from swarmlet.network.proxy.relays import Relays
 from swarmlet.network.proxy.server import PortProxy
-from swarmlet.network.proxy.task_ports import TaskPorts
+from swarmlet.network.proxy.task_ports import RELAY_PORTS, TaskPorts
 from swarmlet.network.reachability import task_ports
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.dns_fallback import HEARTBEAT_SECONDS, DnsFallback
+from swarmlet.node.host.advertise import reachable_addresses
 from swarmlet.node.process.openfiles import allow_open_files
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.runtime.base import Runtime
-from swarmlet.transport.addresses import split_address
+from swarmlet.transport.addresses import is_loopback, split_address
 from swarmlet.util.histogram import Histogram
 from swarmlet.util.task_set import TaskSet, cancel, run_to_completion
 
@@ -172,6 +175,7 @@ class NodeNetwork:
         self._table = EndpointTable()
         self._ports = PortProxy(self.listen_address)
         self._task_ports = TaskPorts(self.listen_address, self.node_address)
+        self._relays = Relays(RELAY_PORTS, self.listen_address, self.node_address)
         self._service_proxy: PortProxy | KernelDataplane = self._ports
 
     async def start(self) -> None:
@@ -220,7 +224,9 @@ class NodeNetwork:
             # Before the tasks of the same update: their networks are then created with the node's share.
             self._standalone_networks.offer(table.networks)
         await asyncio.gather(
-            self._task_ports.publish_ipv6(table.publish_ipv6), self._service_proxy.apply(table)
+            self._relays.apply(table),
+            self._task_ports.publish_ipv6(table.publish_ipv6),
+            self._service_proxy.apply(table),
         )
 
     async def probe_paths(
@@ -255,6 +261,9 @@ class NodeNetwork:
         """Adds the data plane's state, except for the `guests`, to the node's description."""
         if self._plane is not None:
             self._plane.describe(description)
+        elif not is_loopback(self.node_address):
+            # For the relays of other nodes, which this one's proxy may call from any of its addresses.
+            description.host_addresses[:] = reachable_addresses()[:HOST_ADDRESSES_MAX]
 
     def fill_info(self, response: pb.SwarmInfoResponse) -> None:
         """Adds the network's part to the node's information about itself."""
@@ -266,10 +275,12 @@ class NodeNetwork:
             response.warnings.extend(filter(None, [self._plane.data_path_error()]))
 
     async def expose(
-        self, task_id: str, addresses: Sequence[pb.EndpointAddress]
+        self, task: pb.Task, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
         """Makes a task's ports reachable from other nodes, and returns the addresses to use."""
-        return await self._task_ports.expose(task_id, addresses)
+        exposed_addresses = await self._task_ports.expose(task.id, addresses)
+        await self._relays.add(task, exposed_addresses)
+        return exposed_addresses
 
     async def wait_for_requests(
         self, task: pb.Task, namespace: Path | None, addresses: Sequence[pb.EndpointAddress]
@@ -287,12 +298,14 @@ class NodeNetwork:
     async def withdraw(self, task_id: str) -> None:
         """Closes the ports that `expose` opened for a task."""
         self._task_ports.withdraw(task_id)
+        await self._relays.remove(task_id)
 
     def errors(self) -> Sequence[str]:
-        return self._service_proxy.errors()
+        return [*self._service_proxy.errors(), *self._relays.errors()]
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         report = await self._service_proxy.diagnose(examination)
+        report.errors.extend(self._relays.errors())
         report.without_overlays = self.without_overlays
         report.balancer = self.balancer
         return report
@@ -337,6 +350,7 @@ class NodeNetwork:
                 log.warning("DNS for containers stops with this daemon", error=str(error))
         await asyncio.gather(self._service_proxy.close(), self._task_ports.finish_ipv6())
         self._task_ports.close()
+        self._relays.close()
 
     def _engine_called(self) -> None:
         """Checks the standalone containers again, after the engine has reported one or removed a network."""

@@ -12,6 +12,7 @@ from copy import deepcopy
 from hashlib import sha256
 
 from swarmlet.api import pb
+from swarmlet.api.networks import needs_ingress
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.routes.spec import target_ports
 from swarmlet.rules.services.port_targets import ports_of_task, serves
@@ -23,14 +24,23 @@ class Revision:
     def __init__(self, service: pb.Service, node_of: Callable[[str], pb.Node | None]) -> None:
         self._template = service.spec.task_template
         self._endpoint = service.spec.endpoint_spec
+        self._has_left_ingress = service.has_left_ingress
         self._node_of = node_of
         self._verdicts: dict[bytes, tuple[bool, bool]] = {}
+
+    @classmethod
+    def after(
+        cls, current: pb.ServiceSpec, spec: pb.ServiceSpec, node_of: Callable[[str], pb.Node | None]
+    ) -> Revision:
+        """Returns the revision that a service with the `current` spec would have after a change to `spec`."""
+        return cls(pb.Service(spec=spec, has_left_ingress=leaves_ingress(current, spec)), node_of)
 
     def is_outdated(self, task: pb.Task) -> bool:
         """Whether the task has to be replaced to match the service.
 
         A change of placement alone needs no new task if the task's node satisfies the new constraints. Nor
-        does a change of ports, if the task's own ports serve everything that is published now.
+        does a change of ports, if the task's own ports serve everything that is published now, unless it
+        would keep a way out of internal networks.
         """
         template = self._template
         if task.spec != template:
@@ -39,6 +49,8 @@ class Revision:
             if differs and (node is None or not node_matches(template.placement.constraints, node)):
                 return True
         desired = self._endpoint
+        if self._has_left_ingress and has_stale_gateway(task, desired):
+            return True
         return not serves(task.endpoint.spec, desired) or _waits_for_removed_route(task, desired)
 
     def is_same_release(self, task: pb.Task) -> bool:
@@ -69,6 +81,20 @@ class Revision:
                 copy.ClearField("placement")
             verdict = self._verdicts[key] = (differs or mine != desired, mine == desired)
         return verdict
+
+
+def leaves_ingress(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
+    """Whether a change from the `current` spec to `spec` removes the service's last port or route."""
+    return needs_ingress(current.endpoint_spec) and not needs_ingress(spec.endpoint_spec)
+
+
+def has_stale_gateway(task: pb.Task, desired: pb.EndpointSpec) -> bool:
+    """Whether the task's only way out is the ingress network, which `desired` does not need any more."""
+    if needs_ingress(desired):
+        return False
+    specs = [attachment.network.spec for attachment in task.networks_attachments]
+    other_specs = [spec for spec in specs if not spec.ingress]
+    return 0 < len(other_specs) < len(specs) and all(spec.internal_only for spec in other_specs)
 
 
 def _waits_for_removed_route(task: pb.Task, desired: pb.EndpointSpec) -> bool:

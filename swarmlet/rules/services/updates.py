@@ -26,7 +26,7 @@ from swarmlet.api.updatestate import (
     UPDATING,
     is_rolling_back,
 )
-from swarmlet.rules.services.revision import is_held_back, note_new_data, revision_digest
+from swarmlet.rules.services.revision import is_held_back, leaves_ingress, note_new_data, revision_digest
 from swarmlet.rules.services.spec_changes import Change, carry_over, classify
 
 IN_PROGRESS = "update in progress"
@@ -172,6 +172,7 @@ def transition(current: pb.Service, event: Event, now: datetime) -> pb.Service:
             _mark_good(service)
         case _:
             assert_never(event)
+    service.has_left_ingress |= leaves_ingress(current.spec, service.spec)
     return service
 
 

@@ -56,7 +56,7 @@ def task_changes(
             return TaskChanges(kept=running)
         return TaskChanges(removed=running, created=slots_of(spec, nodes.values()))
 
-    revision = Revision(pb.Service(spec=spec), nodes.get)
+    revision = Revision.after(current or spec, spec, nodes.get)
     taken = _taken_slots(tasks, revision)
     changes = TaskChanges()
     if spec.mode.HasField("global"):

@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ from swarmlet.lab import cluster, processes
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.lab.loadgen import LoadGenerator
+from swarmlet.network.proxy.task_ports import RELAY_PORTS
 from tests import debians
 from tests.clusters.board import Board
 from tests.clusters.temporary_lab import fresh_lab
@@ -74,6 +75,22 @@ class UpgradeLab:
             for pid in self.lab.daemon_pids(node.name)
             if f"PYTHONPATH={self.previous}".encode() in Path(f"/proc/{pid}/environ").read_bytes()
         }
+
+    async def open_relays(self) -> list[str]:
+        """The nodes that accept a connection from outside at the first few ports of relays."""
+
+        async def accepts(address: str, port: int) -> bool:
+            with suppress(ConnectionRefusedError):
+                (await asyncio.open_connection(address, port))[1].close()
+                return True
+            return False
+
+        return [
+            node.name
+            for node in self.lab.layout.nodes
+            for port in RELAY_PORTS[:5]
+            if await accepts(node.address, port)
+        ]
 
     async def drain(self, name: str) -> set[str]:
         """Returns the ids of the tasks that had to go."""
@@ -134,6 +151,7 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
     await site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "15s")
     before = set(await site.tasks())
     assert len(site.of_previous_build()) == 3
+    assert PREVIOUS != "6be63cee" or len(await site.open_relays()) == 3
     leader = await site.lab.leader()
     drained, *others = sorted((node.name for node in site.lab.layout.nodes), key=lambda name: name == leader)
 
@@ -162,6 +180,9 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
     # Each manager answers from its own state.
     reported = {site.commands.swarmlet("service", "inspect", "web", node=name) for name in (drained, *others)}
     assert len(reported) == 1
+    await asyncio.to_thread(
+        site.commands.until, lambda: not asyncio.run(site.open_relays()), "relays are closed"
+    )
 
 
 @pytest.mark.slow

@@ -583,7 +583,7 @@ class _SlowProxy(NoProxy):
         await self.may_return.wait()
 
     async def expose(
-        self, task_id: str, addresses: Sequence[pb.EndpointAddress]
+        self, task: pb.Task, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
         return [
             pb.EndpointAddress(target_port=a.target_port, address="192.0.2.1", port=a.port) for a in addresses
@@ -1027,7 +1027,7 @@ async def test_ports_that_the_node_publishes_for_a_task_are_reported_once_and_no
     port = pb.PortConfig(target_port=80, published_port=8080, publish_mode=pb.PUBLISH_MODE_HOST)
 
     class Publishing(NoProxy):
-        async def expose(self, task_id, addresses):
+        async def expose(self, task, addresses):
             return [
                 pb.EndpointAddress(port=80, host_ports=[port], is_ipv6_only=each) for each in (False, True)
             ]

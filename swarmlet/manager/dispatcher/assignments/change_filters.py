@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from swarmlet.api import networks, pb, taskstate
+from swarmlet.api import pb, taskstate
 from swarmlet.manager.usage import interval_of
 from swarmlet.rules.nodes.departure import is_silent
 from swarmlet.store.watch import ObjectChange
@@ -56,16 +56,3 @@ def role_facts(node: pb.Node) -> object:
 def manager_address(node: pb.Node) -> str | None:
     """Returns the address in the node's manager status; None if the node is not a manager."""
     return node.manager_status.addr if node.HasField("manager_status") else None
-
-
-def address_facts(node: pb.Node) -> object:
-    """Returns the node's fields that other nodes are sent; None if it is not attached to overlays."""
-    if not networks.is_attached(node):
-        return None
-    return (
-        networks.data_path_address(node),
-        networks.other_addresses(node),
-        list(node.ingress.addresses),
-        node.description.engine.ingress_ipv6,
-        node.status.state == pb.NODE_STATE_DOWN,
-    )

@@ -15,6 +15,7 @@ from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpoi
 from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
+from swarmlet.transport.addresses import is_loopback
 
 
 class ShownNetworks:
@@ -85,6 +86,7 @@ class NetworkAssignments:
         """The networks on which the node had a task or a standalone container, as of the last message."""
         self._addresses_revision: int | None = None
         """The revision of the node addresses last sent; None if none were sent."""
+        self._was_attached = False
         self._overlay_keys = b""
 
     def send_all(self, assignments: pb.Assignments) -> list[bytes]:
@@ -111,7 +113,9 @@ class NetworkAssignments:
         }
         parts.extend(self._send_services(assignments, near, 0))
         self._addresses_revision = None
-        if self._is_attached():
+        self._was_attached = self._is_attached()
+        assignments.lists_all_nodes = True
+        if self._needs_addresses():
             addresses = self._source.addresses
             self._addresses_revision = addresses.revision
             parts.append(addresses.kept_by(self._nodes_digest) or addresses.everything())
@@ -169,10 +173,15 @@ class NetworkAssignments:
         own = self._source.store.view.nodes.get(self._node_id)
         return own is not None and networks.is_attached(own)
 
+    def _needs_addresses(self) -> bool:
+        """Whether this session's node has overlays or relays. The nodes of a lab on loopback have neither."""
+        node = self._source.store.view.nodes.get(self._node_id)
+        return node is not None and (networks.is_attached(node) or not is_loopback(node.status.addr))
+
     def _send_addresses(self) -> bytes:
         """Returns the unsent changes of node addresses, and marks them sent. Raises ResyncRequired."""
         addresses, sent = self._source.addresses, self._addresses_revision
-        if self._is_attached() != (sent is not None):
+        if (self._is_attached(), self._needs_addresses()) != (self._was_attached, sent is not None):
             # All of the node's network assignments depend on whether it takes part in overlays.
             raise ResyncRequired
         if sent is None:

@@ -1,9 +1,28 @@
-"""The nodes' data path addresses, sent to every node that has overlay networks."""
+"""The nodes' addresses: where their overlays' packets go, and where their packets may come from."""
 
 from __future__ import annotations
 
 from swarmlet.api import networks, pb
 from swarmlet.manager.dispatcher.assignments.broadcast_log import BroadcastLog, part
+
+
+def address_part(node: pb.Node) -> bytes | None:
+    """Returns what other nodes are sent of the node, as a message part; None before its first session."""
+    if not node.HasField("description"):
+        return None
+    address = pb.NodeAddress(
+        node_id=node.id,
+        address=networks.data_path_address(node),
+        other_addresses=networks.other_addresses(node),
+    )
+    if not networks.is_attached(node):
+        # The node may have had overlays until now.
+        return part(pb.Assignments(removed_node_ids=[node.id], nodes_without_overlays=[address]))
+    address.ingress_address = next(iter(node.ingress.addresses), "")
+    address.ingress_ipv6 = node.description.engine.ingress_ipv6
+    address.is_down = node.status.state == pb.NODE_STATE_DOWN
+    address.publishes_in_kernel = node.description.publishes_in_kernel
+    return part(pb.Assignments(nodes=[address]))
 
 
 class NodeAddresses:
@@ -16,17 +35,7 @@ class NodeAddresses:
 
     def refresh(self, node_id: str, node: pb.Node | None) -> bool:
         """Updates or removes the node's address entry, and returns whether the entry has changed."""
-        sent = None
-        if node is not None and networks.is_attached(node):
-            address = pb.NodeAddress(
-                node_id=node_id,
-                address=networks.data_path_address(node),
-                other_addresses=networks.other_addresses(node),
-                ingress_address=next(iter(node.ingress.addresses), ""),
-                ingress_ipv6=node.description.engine.ingress_ipv6,
-                is_down=node.status.state == pb.NODE_STATE_DOWN,
-            )
-            sent = part(pb.Assignments(nodes=[address]))
+        sent = None if node is None else address_part(node)
         if self._sent.get(node_id) == sent:
             return False
         former = self._sent.pop(node_id, None)

@@ -42,6 +42,7 @@ class FakeAgent:
         self.for_router: list[pb.RouterAssignments] = []
         self.networks: dict[str, pb.Network] = {}
         self.nodes: dict[str, pb.NodeAddress] = {}
+        self.nodes_without_overlays: dict[str, pb.NodeAddress] = {}
         self.info: pb.SessionInfo | None = None
         self.confirmations: list[int] = []
         self.subscriptions: list[pb.LogSubscription] = []
@@ -117,6 +118,10 @@ class FakeAgent:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             async with self._received:
                 await self._received.wait_for(condition)
+
+    async def until_addresses_are_settled(self) -> None:
+        """Waits for the address of this node's own hello, which the leader broadcasts a moment later."""
+        await self.until(lambda: self.nodes_without_overlays[self.node_id].address == self.source_address)
 
     def desired(self, task_id: str) -> TaskState.ValueType:
         return self.tasks[task_id].desired_state
@@ -206,7 +211,11 @@ class FakeAgent:
             self.networks.pop(network_id)
         self.networks.update({n.id: n for n in assignments.networks})
         for node_id in assignments.removed_node_ids:
-            self.nodes.pop(node_id)
+            self.nodes.pop(node_id, None)
+            self.nodes_without_overlays.pop(node_id, None)
+        for node in assignments.nodes:
+            self.nodes_without_overlays.pop(node.node_id, None)
+        self.nodes_without_overlays.update({n.node_id: n for n in assignments.nodes_without_overlays})
         self.nodes.update({n.node_id: n for n in assignments.nodes})
         self.versions.append(assignments.version)
         if self.confirms:

@@ -384,6 +384,7 @@ async def test_a_node_that_needs_no_table_update_delays_no_shutdown(connect) -> 
     async with leading(store) as dispatcher:
         own = await connect(dispatcher, a)
         other = await connect(dispatcher, b)
+        await other.until_addresses_are_settled()
         session = dispatcher.sessions.get(b.id)
         assert session is not None
         other.confirms = False

@@ -283,7 +283,7 @@ async def test_simultaneous_shutdowns_in_several_services_all_wait_for_confirmat
         await slow.close()
 
 
-async def test_only_docker_nodes_get_the_node_addresses_and_the_ingress_network() -> None:
+async def test_only_docker_nodes_are_peers_of_overlays_and_get_the_ingress_network() -> None:
     one, two, process = a_node("one"), a_node("two"), a_node("process")
     ingress = an_overlay("ingress", ingress=True)
     two.ingress.network.id = ingress.id
@@ -294,7 +294,6 @@ async def test_only_docker_nodes_get_the_node_addresses_and_the_ingress_network(
         first = await FakeAgent(dispatcher, one.id).connect(address="192.0.2.1", runtime="docker")
         second = await FakeAgent(dispatcher, two.id).connect(address="192.0.2.2", runtime="docker")
         plain = await FakeAgent(dispatcher, process.id).connect(address="192.0.2.3", runtime="process")
-        assert not plain.nodes
         assert not plain.networks
 
         await first.until(lambda: set(first.nodes) == {one.id, two.id})
@@ -314,6 +313,31 @@ async def test_only_docker_nodes_get_the_node_addresses_and_the_ingress_network(
             await agent.close()
 
 
+async def test_nodes_with_relays_get_the_addresses_of_all_nodes() -> None:
+    engine, process, in_lab = a_node("engine"), a_node("process"), a_node("in-lab")
+    store = make_store(engine, process, in_lab)
+
+    async with leading(store) as dispatcher:
+        first = await FakeAgent(dispatcher, engine.id).connect(address="192.0.2.1", runtime="docker")
+        second = await FakeAgent(dispatcher, process.id).connect(address="192.0.2.2", runtime="process")
+        third = await FakeAgent(dispatcher, in_lab.id).connect(address="127.0.0.2", runtime="process")
+
+        for agent in (first, second):
+            await agent.until(lambda agent=agent: set(agent.nodes) == {engine.id})
+            await agent.until(
+                lambda agent=agent: set(agent.nodes_without_overlays) == {process.id, in_lab.id}
+            )
+        await first.until(lambda: first.nodes_without_overlays[process.id].address == "192.0.2.2")
+        assert not third.nodes and not third.nodes_without_overlays
+
+        await _change(
+            store, engine, lambda node: setattr(node.description.engine, "without_overlays", "no VXLAN")
+        )
+        await second.until(lambda: not second.nodes and engine.id in second.nodes_without_overlays)
+        for agent in (first, second, third):
+            await agent.close()
+
+
 async def test_allocating_an_address_does_not_resend_the_network() -> None:
     node = a_node()
     front = an_overlay()
@@ -322,6 +346,7 @@ async def test_allocating_an_address_does_not_resend_the_network() -> None:
 
     async with leading(store) as dispatcher:
         agent = await FakeAgent(dispatcher, node.id).connect()
+        await agent.until_addresses_are_settled()
         before = len(agent.versions)
 
         await _change(store, front, lambda network: network.next_places.append(9))
