@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.rules.routes.older_nodes import is_guarded
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.rules.routes.spec import route_name, target_ports, wildcard_of
+from swarmlet.rules.services.updates import last_good_spec
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
@@ -38,6 +40,40 @@ def route_for(host: str, path: str, by_name: Mapping[str, pb.Route]) -> pb.Route
         host = wildcard_of(host)
     names = (host + prefix for prefix in paths)
     return next(filter(None, map(by_name.get, names)), None)
+
+
+def routes_of_task(service: pb.Service, task: pb.Task) -> Sequence[pb.Route]:
+    """Returns the routes by which `target_in_task` finds the task's port for each route of its service.
+
+    A task from before an update serves a route at its earlier port, but routers apply the present access
+    rules. If those differ from the rules that guarded this port, the earlier route is left out.
+    """
+    routes, ports = service.spec.endpoint_spec.routes, target_ports(task.endpoint.spec.routes)
+    if target_ports(routes) <= ports:
+        return task.endpoint.spec.routes
+    # Names and rules may have changed since the task was created, since that replaces no task.
+    last_good = last_good_spec(service).endpoint_spec.routes
+    served = last_good if target_ports(last_good) <= ports else task.endpoint.spec.routes
+    earlier = {
+        route_name(route): route
+        for route in (*served, *service.previous_spec.endpoint_spec.routes)
+        if route.target_port in ports
+    }
+    present = {route_name(route): route for route in routes}
+    opened = {
+        (route_name(successor), guarded.target_port)
+        for guarded in filter(is_guarded, earlier.values())
+        if (successor := route_for(guarded.host, guarded.path, present))
+        and _access_rules(successor) != _access_rules(guarded)
+    }
+    safe = [route for name, route in earlier.items() if (name, route.target_port) not in opened]
+    # Other routes may lead to the remaining ports.
+    return [*safe, *(pb.Route(target_port=port) for port in sorted(ports - target_ports(safe)))]
+
+
+def _access_rules(route: pb.Route) -> object:
+    options = route.options
+    return set(options.allow), options.basic_auth, options.forward_auth
 
 
 def changes_routes(change: ObjectChange) -> bool:

@@ -690,7 +690,7 @@ class TaskEndpoint(_message.Message):
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskNetwork]: ...
     @_builtins.property
     def own_routes(self) -> Global___TaskRoutes:
-        """The routes that the task was made with, where they are not the service's; else absent."""
+        """The earlier routes that the task serves, where it lacks a port of the service's; else absent."""
 
     def __init__(
         self,

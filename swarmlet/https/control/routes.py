@@ -12,7 +12,7 @@ from swarmlet.rules.routes.spec import target_in_task
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.closed_ports import describe_closed
 from swarmlet.store.certificates import certificate_for, hide_keys
-from swarmlet.store.routes import all_routes, login_problem, router_service
+from swarmlet.store.routes import all_routes, login_problem, router_service, routes_of_task
 from swarmlet.store.tables import Tables
 
 _WARNINGS_MAX = 10
@@ -33,7 +33,7 @@ def route_status(view: Tables, route: pb.Route, service: pb.Service) -> pb.Route
     """Returns the route with its number of serving tasks, any problem, and its certificate without keys."""
     serving, closed = [], []
     for task in view.tasks.find("service", service.id):
-        port = target_in_task(route, task.endpoint.spec.routes)
+        port = target_in_task(route, routes_of_task(service, task))
         if port in task.status.closed_ports.ports:
             closed.append(task)
         elif port is not None and taskstate.is_running(task):

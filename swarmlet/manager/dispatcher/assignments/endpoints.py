@@ -17,6 +17,7 @@ from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.routes.spec import target_ports
 from swarmlet.rules.services.port_targets import hide_ipv6_addresses, mesh_ports, targets_in_task
 from swarmlet.rules.services.readiness import misses_called_ports, ports_for_callers
+from swarmlet.store.routes import routes_of_task
 from swarmlet.store.tables import Tables
 
 _HOSTNAME_TEMPLATE_MAX = 1024
@@ -75,7 +76,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
         hostname=_hostname_of(view, task),
         slot=task.slot,
         has_begun=_has_begun(task) and not absence,
-        own_routes=_own_routes(task, entry.routes),
+        own_routes=_own_routes(view, task, entry.routes),
     )
 
 
@@ -105,10 +106,12 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
     return () if is_same else served or own
 
 
-def _own_routes(task: pb.Task, routes: Sequence[pb.Route]) -> pb.TaskRoutes | None:
+def _own_routes(view: Tables, task: pb.Task, routes: Sequence[pb.Route]) -> pb.TaskRoutes | None:
     """Returns the task's own routes; None if it serves all of its service's at their target ports."""
-    own = task.endpoint.spec.routes
-    return None if target_ports(routes) <= target_ports(own) else task_routes(own, routes)
+    service = view.services.get(task.service_id)
+    if service is None or target_ports(routes) <= target_ports(task.endpoint.spec.routes):
+        return None
+    return task_routes(routes_of_task(service, task), routes)
 
 
 def takes_connections(task: pb.Task) -> bool:
