@@ -213,7 +213,7 @@ def _named_network(network: pb.Network, services: Sequence[ServiceOnNetwork]) ->
 
 def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterator[ServiceOnNetwork]:
     """Yields the service's virtual IPs, tasks and DNS names on each of its networks."""
-    reported = {network.network_id: network for network in service.networks}
+    reported = {network.network_id: network for network in (*service.networks, *service.local_networks)}
     tasks: dict[str, list[_Task]] = defaultdict(list)
     for endpoint in service.endpoints:
         for attachment in endpoint.networks:
@@ -241,7 +241,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
         virtual_ips = tuple(_address(text) for text in texts if text)
         # Tasks from before an update keep the aliases that it takes away, for as long as they serve.
         # Those of a removed service keep them while they stop: its callers may be removed a moment later.
-        holders = named if reported else [*named, *draining]
+        holders = named if service.networks else [*named, *draining]
         aliases = [*network.aliases, *(alias for task in holders for alias in task.aliases)]
         yield ServiceOnNetwork(
             network_id=network_id,
@@ -263,7 +263,8 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
                 stack=service.stack,
                 members=tuple(address for task in here for address in task.addresses),
                 backend_count=len(active),
-                is_removed=not reported,
+                is_removed=not service.networks,
+                local_networks=tuple(local.network_id for local in service.local_networks),
             ),
             service_id=service.service_id,
             targets=targets,

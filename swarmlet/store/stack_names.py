@@ -52,7 +52,7 @@ def _record_of(network: pb.Network, stack: str) -> pb.StackNames:
 
 def _store(tx: Transaction, network: pb.Network, record: pb.StackNames) -> None:
     """Writes a stack's record if it has changed, and drops those of stacks that have left the network."""
-    if record == _record_of(network, record.stack) or networks.is_node_local(network):
+    if record == _record_of(network, record.stack):
         return
     records = [other for other in network.stack_names if other.stack != record.stack]
     if not all(other.defined for other in records):

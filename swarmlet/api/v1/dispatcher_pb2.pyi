@@ -766,6 +766,7 @@ class ServiceEndpoints(_message.Message):
     STACK_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
     IPV6_PORTS_FIELD_NUMBER: _builtins.int
+    LOCAL_NETWORKS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     service_name: _builtins.str
     mode: _specs_pb2.EndpointMode.ValueType
@@ -789,6 +790,10 @@ class ServiceEndpoints(_message.Message):
     def ipv6_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
         """Those of `ports` that have an IPv6 host address. There they have a placeholder: see `rules/services/port_targets.py`."""
 
+    @_builtins.property
+    def local_networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceNetwork]:
+        """The node-local networks of a stack's service, each with its short names there. Engines resolve these."""
+
     def __init__(
         self,
         *,
@@ -801,10 +806,11 @@ class ServiceEndpoints(_message.Message):
         stack: _builtins.str = ...,
         routes: _abc.Iterable[_specs_pb2.Route] | None = ...,
         ipv6_ports: _abc.Iterable[_specs_pb2.PortConfig] | None = ...,
+        local_networks: _abc.Iterable[Global___ServiceNetwork] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "ipv6_ports", b"ipv6_ports", "mode", b"mode", "networks", b"networks", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "ipv6_ports", b"ipv6_ports", "local_networks", b"local_networks", "mode", b"mode", "networks", b"networks", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,8 @@ one network only.
 
 Services of several stacks may be called `db` on a network that they share. A container of one of these stacks
 gets the `db` of its own stack, on whatever network that is. Docker would return all of them. While its own
-`db` does not exist, it gets none (see `store.stack_names`).
+`db` does not exist, it gets none (see `store.stack_names`). If that is on a node-local network, the engine
+resolves the name.
 
 An update may change a service's networks. Its name leads to the network on which most of its tasks serve.
 """
@@ -53,6 +54,11 @@ class NamedService:
     """The number of its tasks to which this node's balancers send new connections."""
     is_removed: bool = False
     """Whether only its last tasks are left on the cluster's networks."""
+    local_networks: tuple[str, ...] = ()
+    """The ids of its node-local networks."""
+
+
+_NO_SERVICE = NamedService("")
 
 
 @dataclass(frozen=True)
@@ -83,6 +89,8 @@ class DnsClient:
     stack: str = ""
     is_removed: bool = False
     """Whether it is a task of a removed service."""
+    local_networks: tuple[str, ...] = ()
+    """The ids of its node-local networks, whose zones have names but no addresses."""
 
 
 class _Record(NamedTuple):
@@ -117,7 +125,10 @@ class _Zone:
     stack_names: dict[str, pb.StackNames] = field(default_factory=dict)
 
     def reserves(self, dns_client: DnsClient, name: str) -> bool:
-        """Whether the name belongs to the client's stack here, even if no service has it at the moment."""
+        """Whether a service of the client's stack has the name here, or the stack has reserved it."""
+        stacks = (record.service.stack for record in self.forward.get(name, ()))
+        if dns_client.stack and dns_client.stack in stacks:
+            return True
         record = self.stack_names.get(dns_client.stack, pb.StackNames())
         names = (*record.defined, *(record.removed if dns_client.is_removed else ()))
         return name.removeprefix(TASKS_PREFIX) in map(str.lower, names)
@@ -144,14 +155,14 @@ class NameTable:
         """
         zones = {network_id: self._zones[network_id] for network_id in addresses if network_id in self._zones}
         found = (zone.members.get(addresses[network_id]) for network_id, zone in zones.items())
-        service = next(filter(None, found), None)
-        stack, is_removed = (service.stack, service.is_removed) if service else ("", False)
+        service = next(filter(None, found), _NO_SERVICE)
 
         def search_order_key(network_id: str) -> tuple[bool, str, str]:
             zone = zones[network_id]
-            return not stack or zone.stack != stack, zone.name, network_id
+            return not service.stack or zone.stack != service.stack, zone.name, network_id
 
-        return DnsClient(tuple(sorted(zones, key=search_order_key)), stack, is_removed)
+        search_order = tuple(sorted(zones, key=search_order_key))
+        return DnsClient(search_order, service.stack, service.is_removed, service.local_networks)
 
     def are_internal(self, network_ids: Iterable[str]) -> bool:
         """Whether none of these networks leads outside."""
@@ -170,8 +181,9 @@ class NameTable:
             for zone in zones
             if desired.endswith(f".{zone.name}")
         ]
+        local = [(zone, desired) for zone in map(self._zones.get, dns_client.local_networks) if zone]
         for queries in (here, with_network):
-            if per_zone := _visible_records(dns_client, queries):
+            if per_zone := _visible_records(dns_client, queries, local):
                 return _merge([record.addresses for record in _best_records(per_zone)])
         return None
 
@@ -183,13 +195,18 @@ class NameTable:
         return None
 
 
-def _visible_records(dns_client: DnsClient, queries: Sequence[tuple[_Zone, str]]) -> list[list[_Record]]:
-    """Returns the records of each zone that has its name; of no other stack if it is the client's stack's."""
+def _visible_records(
+    dns_client: DnsClient, queries: Sequence[tuple[_Zone, str]], local_queries: Sequence[tuple[_Zone, str]]
+) -> list[list[_Record]]:
+    """Returns the records of each zone that has its name; of no other stack if it is the client's stack's.
+
+    The zones of `local_queries` only tell whether it is.
+    """
     per_zone = [zone.forward[name] for zone, name in queries if name in zone.forward]
     stacks = {record.service.stack for records in per_zone for record in records}
     if dns_client.stack and dns_client.stack in stacks:
         stacks = {dns_client.stack}
-    elif stacks and any(zone.reserves(dns_client, name) for zone, name in queries):
+    elif stacks and any(zone.reserves(dns_client, name) for zone, name in (*queries, *local_queries)):
         # A container or service of no stack may stand in for the missing service.
         stacks = {""}
     visible = ([record for record in records if record.service.stack in stacks] for records in per_zone)

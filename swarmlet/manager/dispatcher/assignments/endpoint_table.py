@@ -1,6 +1,6 @@
 """The endpoint table: which tasks serve published ports and networks. Each node gets the part that it needs.
 
-Kept by the dispatcher, with one entry per service that publishes ingress ports or is on an overlay, and one
+Kept by the dispatcher, with one entry per service that publishes ingress ports or is on a network, and one
 per standalone container (see `assignments.standalone_containers`). Only entries that may have changed are
 computed again. `refresh` returns the tasks that have left the table, because their shutdown has to wait. What
 many nodes are sent is serialised once, see `assignments.broadcast_log`.
@@ -244,7 +244,7 @@ def _sent_to_all(entry: _Entry | None) -> list[bytes]:
 
 def _networks_of(view: Tables, entry: pb.ServiceEndpoints) -> frozenset[str] | None:
     """Returns the networks whose nodes receive the entry; None if it is broadcast to all nodes."""
-    network_ids = {network.network_id for network in entry.networks}
+    network_ids = {network.network_id for network in (*entry.networks, *entry.local_networks)}
     network_ids.update(network.network_id for endpoint in entry.endpoints for network in endpoint.networks)
     is_for_all = bool(entry.ports or entry.routes) or any(
         is_ingress(view, network_id) for network_id in network_ids

@@ -42,14 +42,18 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
         entry.routes.extend(with_placeholders(service.spec.endpoint_spec.routes))
         entry.mode = service.spec.endpoint_spec.mode
         entry.stack = service.spec.labels.get(STACK_LABEL, "")
+        entry.local_networks.extend(_local_networks(view, entry.stack, service.spec))
     for task in sorted(view.tasks_of(service_id), key=lambda member: member.id):
         endpoint = endpoint_of(view, task.id, entry)
         if endpoint is not None:
-            if service is None:
+            if service is None and not entry.endpoints:
                 entry.service_name = task.service_name
                 entry.stack = task.service_labels.get(STACK_LABEL, "")
+                spec = pb.ServiceSpec(task_template=task.spec)
+                entry.local_networks.extend(_local_networks(view, entry.stack, spec))
             entry.endpoints.append(endpoint)
-    return entry if entry.ports or entry.routes or entry.networks or entry.endpoints else None
+    has_names = entry.networks or entry.local_networks
+    return entry if entry.ports or entry.routes or has_names or entry.endpoints else None
 
 
 def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.TaskEndpoint | None:
@@ -136,6 +140,14 @@ def _service_networks(view: Tables, service: pb.Service) -> Iterator[pb.ServiceN
     for network_id, address in virtual_ips.items():
         if is_ingress(view, network_id):
             yield pb.ServiceNetwork(network_id=network_id, virtual_ip=address)
+
+
+def _local_networks(view: Tables, stack: str, spec: pb.ServiceSpec) -> Iterator[pb.ServiceNetwork]:
+    """Yields the short names of a stack's service on each of its node-local networks."""
+    for network_id, names in networks.short_names([spec] if stack else []).items():
+        network = view.networks.get(network_id)
+        if network is not None and networks.is_node_local(network):
+            yield pb.ServiceNetwork(network_id=network_id, aliases=sorted(names))
 
 
 def is_ingress(view: Tables, network_id: str) -> bool:

@@ -14,8 +14,9 @@ from tests.sim.harness.world.clusterworld import ClusterWorld
 
 
 def addresses_of(task: pb.Task) -> dict[str, Address]:
-    """Returns the task's addresses by network id."""
-    return {place.network.id: ip_interface(place.addresses[0]).ip for place in task.networks_attachments}
+    """Returns the task's addresses by network id, except those that its engine assigns."""
+    places = (place for place in task.networks_attachments if place.addresses)
+    return {place.network.id: ip_interface(place.addresses[0]).ip for place in places}
 
 
 class Resolver:
@@ -34,9 +35,16 @@ class Resolver:
     def is_current(self) -> bool:
         return self._table is self._proxy.table
 
+    def is_forwarded(self, name: str) -> bool:
+        """Whether the name is left to the engine's resolver."""
+        return not isinstance(self._respond(name), bytes)
+
+    def _respond(self, name: str) -> object:
+        return self._responder.respond(bytes(DNSRecord.question(name).pack()), self._own, over_tcp=False)
+
     def targets(self, name: str) -> set[Address]:
         """Returns where connections end. A virtual address without backends stands for itself."""
-        answer = self._responder.respond(bytes(DNSRecord.question(name).pack()), self._own, over_tcp=False)
+        answer = self._respond(name)
         records = DNSRecord.parse(answer).rr if isinstance(answer, bytes) else []
         found = [ip_address(str(record.rdata)) for record in records]
         return {target for address in found for target in self._backends.get(address) or [address]}

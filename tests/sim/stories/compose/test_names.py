@@ -106,6 +106,58 @@ async def test_a_stack_without_files_does_not_call_production_while_it_is_remove
     assert "shop_api" not in seen
 
 
+async def with_local_network(operator):
+    """Deploys the project shop, and returns the beginning of a command for staging, which has a bridge."""
+    await beside_production(operator, api=SHARED)
+    await run(operator, "network create -d bridge --scope swarm local")
+    on_networks = {"api": ["local"], "web": ["local", "front"], "proxy": ["front"]}
+    services = {name: {"image": "slowstop:1", "networks": networks} for name, networks in on_networks.items()}
+    services["proxy"]["deploy"] = {"mode": "global"}
+    networks = {name: {"external": True} for name in ("local", "front")}
+    return compose(operator, "staging", {"services": services, "networks": networks})
+
+
+@story(swarm, {"services": ""}, {"services": "web proxy"})
+async def test_a_name_on_a_node_local_network_is_left_to_the_engine_for_the_tasks_on_it(operator):
+    staging = await with_local_network(operator)
+
+    await run(operator, f"{staging} {UP} {operator.case['services']}")
+
+    assert Resolver(operator.world, *containers(operator, "staging_web")).is_forwarded("api")
+    for proxy in containers(operator, "staging_proxy"):
+        assert reached(operator, proxy, "api") == {"shop_api"}
+
+
+@story(swarm)
+async def test_a_name_on_a_node_local_network_does_not_lead_to_production_during_a_removal(operator):
+    staging = await with_local_network(operator)
+    await run(operator, f"{staging} {UP}")
+
+    assert list(await seconds_by_outcome(operator, "staging_web", "api", "stack rm staging")) == [
+        "no address"
+    ]
+
+
+@story(swarm, {"stack": "staging", "outcome": "no address"}, {"stack": "other", "outcome": "shop_api"})
+async def test_a_stack_without_files_keeps_its_name_on_a_node_local_network(operator):
+    await with_local_network(operator)
+    create = "service create --no-resolve-image --label com.docker.stack.namespace"
+    await run(operator, f"{create}=staging --name staging_web --network local --network front ok:1")
+
+    await run(operator, f"{create}={operator.case['stack']} --name x_api --network name=local,alias=api ok:1")
+
+    assert reached(operator, *containers(operator, "staging_web"), "api") == {operator.case["outcome"]}
+
+
+@story(swarm)
+async def test_a_caller_of_no_stack_reaches_all_services_that_have_a_name(operator):
+    await beside_production(operator, api=SHARED)
+
+    await run(operator, "service create --no-resolve-image --name api --network front ok:1")
+
+    assert reached(operator, *containers(operator, "api"), "api") == {"api", "shop_api"}
+
+
 @story(swarm, {"removal": "--remove-orphans"}, {"removal": ""})
 async def test_a_name_that_the_files_no_longer_define_leads_to_another_stack(operator):
     staging = await beside_production(operator, api=SHARED, worker=SHARED)
