@@ -24,6 +24,7 @@ from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER, ENGINE_IPAM_
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.connections.rules import NodePath
+from swarmlet.network.desired_overlays import vtep_of
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
@@ -174,6 +175,7 @@ class KernelDataplane:
             await asyncio.to_thread(self.data_path.refresh)
         if remembered is not None:
             await self._reconciler.remember(remembered)
+            self._overlays.remembered_vteps = list(filter(None, map(vtep_of, remembered.nodes.values())))
         await self._sandboxes.read_nameservers()
         await self._ports.start(balancer)
         try:

@@ -1817,7 +1817,7 @@ class NodeDescription(_message.Message):
     def memory_pressure(self) -> Global___MemoryPressure: ...
     @_builtins.property
     def host_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The host's IPv4 addresses, without those of its engine's bridges."""
+        """The host's IPv4 addresses that its packets to other nodes may come from."""
 
     def __init__(
         self,

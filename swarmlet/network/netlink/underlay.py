@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache, partial
 from ipaddress import IPv4Address
-from socket import AF_INET
+from socket import AF_INET, SOCK_DGRAM, socket
 
 from pyroute2.netlink.rtnl import RTM_GETADDR, RTM_GETROUTE, rt_type
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
-from swarmlet.api.networks import overhead_bytes
+from swarmlet.api.networks import VXLAN_PORT, overhead_bytes
 from swarmlet.network.netlink.fdb import list_addresses
 from swarmlet.network.netlink.links import Link, find_link
 from swarmlet.network.netlink.rtnetlink import Message, RouteSocket, attributes, decode, encode
@@ -44,6 +45,19 @@ def link_towards(kernel: RouteSocket, vtep: IPv4Address) -> Link | None:
     """Returns the outgoing interface for a VTEP; None if it is unroutable or local. Raises OSError."""
     route = _route_to(kernel, vtep)
     return None if route is None else find_link(kernel, index=route.get_attr("RTA_OIF", 0))
+
+
+def route_sources(vteps: Iterable[IPv4Address]) -> set[IPv4Address]:
+    """Returns the source addresses that the routes to the VTEPs choose, in the calling thread's namespace.
+
+    Cheap enough to poll: connecting a UDP socket sends nothing, and is much faster than a netlink request.
+    """
+    sources = set()
+    for vtep in vteps:
+        with socket(AF_INET, SOCK_DGRAM) as sock, suppress(OSError):
+            sock.connect((str(vtep), VXLAN_PORT))
+            sources.add(sock.getsockname()[0])
+    return set(map(IPv4Address, sources))
 
 
 def _route_to(kernel: RouteSocket, vtep: IPv4Address) -> Message | None:

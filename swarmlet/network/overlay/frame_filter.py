@@ -57,12 +57,18 @@ class Senders:
         return cls(frozenset(found), only_nodes or not nodes)
 
 
-def source_addresses(interfaces: Mapping[IPv4Address, str]) -> list[str]:
-    """Returns those of a host's addresses, given with their interfaces, that its frames may come from."""
+def source_addresses(
+    interfaces: Mapping[IPv4Address, str], route_sources: Collection[IPv4Address] = ()
+) -> list[str]:
+    """Returns those of a host's addresses, given with their interfaces, that its frames may come from.
+
+    Other hosts have the same link-local addresses and engine's bridges. So these count only if they are among
+    `route_sources`, the addresses that the routes to other nodes choose.
+    """
     found = (
         str(ip)
         for ip, name in interfaces.items()
-        if not (ip.is_loopback or ip.is_link_local or _ENGINE_BRIDGE.fullmatch(name))
+        if ip in route_sources or not (ip.is_loopback or ip.is_link_local or _ENGINE_BRIDGE.fullmatch(name))
     )
     return list(found)[:HOST_ADDRESSES_MAX]
 
@@ -96,7 +102,7 @@ class FrameFilter:
             keys += [ElementKey("vnis", (Word(str(vni), vni.to_bytes(3)),)) for vni, *_ in plain]
             self._written, self._elements = (senders, devices), {key: key for key in keys}
         ports = sorted({device.port for device in plain}) or [VXLAN_PORT]
-        rules = _rules(senders, ports, _own_bridges(interfaces.values()), _uplink_index(interfaces, own))
+        rules = _rules(senders, ports, _own_bridges(), _uplink(interfaces, own))
         try:
             rules = rules.replace(" ip TABLE ", f" ip {self._name} ")
             repaired = self._rule_table().write(rules, self._elements, verify=True)
@@ -128,21 +134,22 @@ class FrameFilter:
         return self._table
 
 
-def _own_bridges(interfaces: Iterable[str]) -> list[str]:
-    """Returns the interfaces whose names only begin like those of an engine's bridges, such as br-lan."""
-    similar = {name for name in interfaces if name.startswith(_BRIDGE_PREFIXES)}
+def _own_bridges() -> list[str]:
+    """Returns the interfaces whose names only begin like those of an engine's bridges, such as br-lan.
+
+    Those without an address count too: with br_netfilter, the rules also see the packets that they bridge.
+    """
+    similar = (name for _, name in socket.if_nameindex() if name.startswith(_BRIDGE_PREFIXES))
     return sorted(name for name in similar if not _ENGINE_BRIDGE.fullmatch(name))
 
 
-def _uplink_index(interfaces: Mapping[IPv4Address, str], own: IPv4Address | None) -> int:
-    """Returns the index of the interface at which frames usually arrive, or 0. Only speed depends on it."""
+def _uplink(interfaces: Mapping[IPv4Address, str], own: IPv4Address | None) -> str:
+    """Returns the interface at which frames usually arrive, and never an engine's bridge. Only for speed."""
     sources = list(map(IPv4Address, source_addresses(interfaces)))
-    with suppress(OSError, IndexError):
-        return socket.if_nametoindex(interfaces[own if own and own in sources else sources[0]])
-    return 0
+    return interfaces[own if own and own in sources else sources[0]] if sources else "lo"
 
 
-def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str], uplink_index: int) -> str:
+def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str], uplink: str) -> str:
     """Returns the table's nft commands. Each hook's rules begin with the cheapest way out for a request."""
     to_vxlan = f"udp dport {{ {', '.join(map(str, (*ports, ENCRYPTED_DATA_PATH_PORT)))} }}"
     drop_local = 'counter name "from_this_host" drop'
@@ -171,7 +178,8 @@ def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str],
         "output": [f"meta skuid >= 0 {to_vxlan} goto program"],
         "forward": [f"{to_vxlan} ip daddr @nodes goto passing"],
         "input": [
-            f"iif {uplink_index} ip saddr @nodes accept",
+            # With `iif`, a saved ruleset would not load at boot, while the interface does not exist yet.
+            f'iifname "{uplink}" ip saddr @nodes accept',
             *(f"udp dport {port} goto arriving" for port in ports),
         ],
     }

@@ -74,6 +74,8 @@ class Overlays:
         """The VXLAN devices that are ours; None before the first sync. Another program may hold an id."""
         self.host_addresses: Sequence[str] = ()
         """The addresses that this host's frames may come from, as of the last `sync_filter`."""
+        self.remembered_vteps: Collection[IPv4Address] = ()
+        """The nodes to which a predecessor's overlays send. They count until the first sync."""
         self._host_path = host
         self._host: LinkNamespace | None = None
         self._directory = directory
@@ -114,7 +116,9 @@ class Overlays:
 
         def write() -> int:
             own, senders = underlay.own_addresses(host.kernel), self._senders
-            self.host_addresses = source_addresses(own)
+            peers = {peer.vtep for spec in self._newest.values() for peer in spec.peers}
+            vteps = self.remembered_vteps if self._devices is None else peers
+            self.host_addresses = source_addresses(own, underlay.route_sources(vteps))
             if senders is None or self._devices is None:
                 return 0
             return self._filter.write(senders, self._devices, own, self._underlay)

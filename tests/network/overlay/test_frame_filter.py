@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import AsyncIterator
+from functools import partial
+from ipaddress import IPv4Address
+from pathlib import Path
 
 import pytest
 
@@ -86,6 +90,38 @@ async def test_a_node_may_send_from_any_of_its_addresses(scene: Scene) -> None:
     assert reaches(scene.made, B, A)
 
 
+@pytest.mark.parametrize(("link", "subnet"), [("vti0", "169.254.10"), ("docker0", "172.17.0")])
+async def test_an_address_that_other_hosts_may_have_counts_only_if_a_route_to_a_node_chooses_it(
+    scene: Scene, link: str, subnet: str
+) -> None:
+    node, one, two = scene.made.nodes["one"], scene.host("one"), scene.host("two")
+    peer = f"type veth peer eth2 netns {two.namespace.path.name}"
+    scene.ip("one", f"link add {link} up {peer}", f"addr add {subnet}.1/24 dev {link}")
+    scene.ip("two", "link set eth2 up", f"addr add {subnet}.2/24 dev eth2")
+    await scene.admit()
+    assert node.overlays.host_addresses == [one.address]
+
+    scene.ip("one", f"route add {two.address} via {subnet}.2")
+    await scene.admit()
+
+    assert node.overlays.host_addresses == [one.address, f"{subnet}.1"]
+    assert reaches(scene.made, A, B)
+
+    await node.overlays.close()
+    node.restart()
+    node.overlays.remembered_vteps = [IPv4Address(two.address)]
+    await scene.admit()
+    assert reaches(scene.made, A, B)
+
+
+async def test_nobody_passes_for_a_node_by_the_address_that_every_engines_bridge_has(scene: Scene) -> None:
+    await scene.admit("172.18.0.1")
+
+    for sender in ("near", "far", "stranger"):
+        assert not scene.arrives(sender)
+        assert not scene.arrives(sender, source="172.18.0.1")
+
+
 async def test_a_node_may_send_through_nat(scene: Scene) -> None:
     scene.translate("two", f"udp dport {VXLAN_PORT} snat to {SECOND}")
 
@@ -107,6 +143,37 @@ async def test_an_uplink_is_not_taken_for_a_bridge_of_the_engine(scene: Scene) -
     await scene.admit(only_nodes=False)
 
     assert scene.arrives("stranger")
+
+
+@pytest.mark.parametrize(("bridge", "is_passed_on"), [("br-dmz", True), ("br-ba9876543210", False)])
+async def test_a_bridge_without_an_address_passes_packets_on_unless_it_is_the_engines(
+    scene: Scene, bridge: str, is_passed_on: bool
+) -> None:
+    """Node two bridges between the other node and a host that is its virtual machine."""
+    scene.ip("two", f"link add {bridge} up type bridge")
+    for name in ("one", "stranger"):
+        peer = f"type veth peer eth2 netns {scene.host(name).namespace.path.name}"
+        scene.ip("two", f"link add {name} up master {bridge} {peer}")
+        scene.ip(name, "link set eth2 up")
+    for name, other in (("one", "stranger"), ("stranger", "one")):
+        scene.ip(name, f"route add {scene.host(other).address} dev eth2 src {scene.host(name).address}")
+    scene.host("two").run(partial(Path("/proc/sys/net/bridge/bridge-nf-call-iptables").write_text, "1"))
+    assert Client(scene.host("stranger")).pings(scene.host("one").address)
+
+    await scene.admit(scene.host("stranger").address)
+
+    assert scene.arrives("stranger") == is_passed_on
+
+
+async def test_a_saved_ruleset_loads_on_a_host_whose_uplink_does_not_exist_yet(scene: Scene) -> None:
+    scene.ip("one", "link set eth0 down", "link set eth0 name wg0", "link set wg0 up")
+    await scene.admit()
+    saved = scene.host("one").run(partial(subprocess.check_output, ["nft", "list", "ruleset"], text=True))
+    assert "wg0" in saved
+
+    scene.nft("stranger", saved)
+
+    assert "swarmlet_overlays" in str(scene.host("stranger").run(lambda: Nft().listed("list tables")))
 
 
 async def test_another_programs_vxlan_works_even_with_the_id_of_a_wanted_network(scene: Scene) -> None:

@@ -45,6 +45,7 @@ class FakeOverlays:
     syncs: asyncio.Event = field(default_factory=asyncio.Event)
     senders: Senders | None = None
     host_addresses: Sequence[str] = ()
+    remembered_vteps: Sequence[IPv4Address] = ()
 
     async def admit(self, senders: Senders | None) -> None:
         self.senders = senders

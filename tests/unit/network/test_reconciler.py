@@ -204,6 +204,12 @@ async def test_names_resolve_from_the_saved_table_until_a_manager_sends_one(node
     assert not node.overlays.syncs.is_set()
 
 
+async def test_the_saved_table_says_which_nodes_the_host_sends_to_after_a_restart(node: Node) -> None:
+    await node.plane(remembered=make_table())
+
+    assert "192.168.0.2" in map(str, node.overlays.remembered_vteps)
+
+
 async def test_periodic_fdb_repairs_are_counted(node: Node) -> None:
     plane = await node.plane()
     await plane.apply(make_table())
