@@ -17,11 +17,12 @@ import structlog
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.engineapi.clients import certificate_name
-from swarmlet.util.task_set import cancel
+from swarmlet.util.task_set import cancel, first_of
 
 HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
 KEEPALIVE_SECONDS: Final = 15
 """Without data for this long the kernel asks whether the client is still there."""
+AUTHORITY_CHECK_SECONDS: Final = 1.0
 CHUNK_BYTES: Final = 64 * 1024
 NAME_LENGTH_MAX: Final = 256
 FILES: Final = ("ca.pem", "cert.pem", "key.pem")
@@ -55,10 +56,15 @@ def server_context(directory: Path) -> ssl.SSLContext:
 
 
 class TlsListener:
-    """Terminates mutual TLS, and proxies each client to a connection from `connect`."""
+    """Terminates mutual TLS, and proxies each client to a connection from `connect`.
 
-    def __init__(self, context: ssl.SSLContext, connect: Callable[[], Awaitable[Streams]]) -> None:
-        self._context = context
+    It follows the files in `directory`, because replacing ca.pem is the only way to lock a client out.
+    """
+
+    def __init__(self, directory: Path, connect: Callable[[], Awaitable[Streams]]) -> None:
+        """Loads the certificates. Raises FailedPrecondition if they cannot be used."""
+        self._directory = directory
+        self._loaded = _read_files(directory), server_context(directory)
         self._connect = connect
         self._server: asyncio.Server | None = None
         self._clients: set[asyncio.Task[None]] = set()
@@ -91,17 +97,49 @@ class TlsListener:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
         try:
-            client = _TlsConnection(self._context, reader, writer)
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
-                await client.handshake()
-            certificate_name.set(client.peer_name())
-            await _splice(client, *await self._connect())
-        except (OSError, TimeoutError) as error:
+            authority, context = await asyncio.to_thread(self._reload)
+            client = _TlsConnection(context, reader, writer)
+            for ended in await first_of(self._proxy(client), self._watch_authority(authority)):
+                ended.result()
+        except (OSError, TimeoutError, FailedPrecondition) as error:
             # ssl's errors are OSErrors too.
             log.info("a Docker client over TCP was refused or lost", reason=str(error) or repr(error))
         finally:
             self._clients.discard(task)
             writer.close()
+
+    async def _proxy(self, client: _TlsConnection) -> None:
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+            await client.handshake()
+        certificate_name.set(client.peer_name())
+        await _splice(client, *await self._connect())
+
+    def _reload(self) -> tuple[bytes, ssl.SSLContext]:
+        """Returns the present ca.pem and a context for it. Blocking. Raises FailedPrecondition."""
+        (loaded_files, context), files = self._loaded, _read_files(self._directory)
+        if files != loaded_files:
+            try:
+                context = server_context(self._directory)
+                self._loaded = files, context
+            except FailedPrecondition as error:
+                # The server's certificate and its key are not replaced at the same moment.
+                if files[0] != loaded_files[0]:
+                    raise
+                log.warning("Docker's clients still get the previous certificate", reason=error.message)
+        return files[0], context
+
+    async def _watch_authority(self, authority: bytes) -> None:
+        """Raises FailedPrecondition once ca.pem is no longer the one that has admitted a client."""
+        while True:
+            await asyncio.sleep(AUTHORITY_CHECK_SECONDS)
+            if (await asyncio.to_thread(_read_files, self._directory))[0] != authority:
+                raise FailedPrecondition("ca.pem was replaced")
+
+
+def _read_files(directory: Path) -> list[bytes]:
+    """Returns the contents of `FILES`. That of a missing file is empty."""
+    paths = (directory / name for name in FILES)
+    return [path.read_bytes() if path.is_file() else b"" for path in paths]
 
 
 async def _splice(client: _TlsConnection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from swarmlet.engineapi.server import EngineAPI
-from swarmlet.engineapi.tls_listener import TlsListener, server_context
+from swarmlet.engineapi.tls_listener import TlsListener
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.sockets.listeners import Listeners
 from swarmlet.transport.addresses import split_address
@@ -30,7 +30,6 @@ async def serve_docker_clients(
 
     Raises FailedPrecondition when the configured address cannot be served.
     """
-    context = server_context(config.docker_certs) if config.docker_tls_addr else None
     for warning in listeners.warnings:
         log.warning(warning)
     for listener in listeners.unused:
@@ -44,8 +43,8 @@ async def serve_docker_clients(
     api = EngineAPI(listeners.docker, node)
     api.start()
     serving.push_async_callback(api.stop)
-    if context is not None:
-        tls_listener = TlsListener(context, api.connect)
+    if config.docker_tls_addr:
+        tls_listener = TlsListener(config.docker_certs, api.connect)
         serving.push_async_callback(tls_listener.stop)
         await tls_listener.start(*split_address(config.docker_tls_addr, DOCKER_TLS_PORT))
         log.info("Docker's clients with certificates are served", address=config.docker_tls_addr)

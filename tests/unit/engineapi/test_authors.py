@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.control.audit import AuthoredControl
 from swarmlet.control.interface import CallOptions
 from swarmlet.engineapi.server import EngineAPI
-from swarmlet.engineapi.tls_listener import TlsListener, server_context
+from swarmlet.engineapi.tls_listener import TlsListener
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.transport.local_socket import bind_private
 from tests.builders import NOW
@@ -57,7 +57,7 @@ async def test_clients_are_named_by_their_certificate_or_user_and_events_keep_do
     context.load_cert_chain(known / "cert.pem", known / "key.pem")
 
     async with served(tmp_path / "d.sock", RecordingNode(fixture)) as (api, local):
-        listener = TlsListener(server_context(known), api.connect)
+        listener = TlsListener(known, api.connect)
         await listener.start("127.0.0.1", 0)
         async with aiohttp.ClientSession(f"https://127.0.0.1:{listener.port}") as remote:
             await create_secret(remote, "remote", ssl=context)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import ssl
 import struct
 import subprocess
@@ -15,6 +16,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.engineapi import tls_listener
 from swarmlet.engineapi.server import EngineAPI
 from swarmlet.engineapi.tls_listener import TlsListener, server_context
 from tests.builders import a_service
@@ -43,7 +45,7 @@ async def url(engine: MockEngine, known: Path) -> AsyncIterator[str]:
     node = FakeNode(make_fixture(a_service("web")), runtime="docker", engine_url=engine.url)
     api = EngineAPI([], node)
     api.start()
-    listener = TlsListener(server_context(known), api.connect)
+    listener = TlsListener(known, api.connect)
     await listener.start("127.0.0.1", 0)
     yield f"tcp://127.0.0.1:{listener.port}"
     await listener.stop()
@@ -62,6 +64,55 @@ async def test_only_clients_with_a_certificate_are_served(
     for place in (strange, None):
         with pytest.raises((docker.errors.DockerException, OSError)):
             await asyncio.to_thread(services_at, url, place, known)
+
+
+async def connected(url: str, client: Path, authority: Path) -> tls_listener.Streams:
+    """Opens a connection with the certificate in `client`, and gets a first response over it."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(authority / "ca.pem")
+    context.load_cert_chain(client / "cert.pem", client / "key.pem")
+    streams = await asyncio.open_connection("127.0.0.1", url.rpartition(":")[2], ssl=context)
+    await list_secrets(*streams)
+    return streams
+
+
+async def list_secrets(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    writer.write(b"GET /secrets HTTP/1.1\r\nHost: docker\r\n\r\n")
+    await reader.readuntil(b"[]")
+
+
+@pytest.mark.parametrize("new_ca", ["another", "none"])
+async def test_replacing_the_authority_locks_its_clients_out_and_ends_their_connections(
+    url: str, known: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_ca: str
+) -> None:
+    monkeypatch.setattr(tls_listener, "AUTHORITY_CHECK_SECONDS", 0.01)
+    old, new = shutil.copytree(known, tmp_path / "old"), certificates(tmp_path, "new")
+    reader, writer = await connected(url, old, old)
+
+    shutil.copy(new / "ca.pem", known) if new_ca == "another" else (known / "ca.pem").unlink()
+
+    with pytest.raises((OSError, asyncio.IncompleteReadError)):
+        await connected(url, old, old)
+    async with asyncio.timeout(5):
+        await reader.read()
+    writer.close()
+    shutil.copytree(new, known, dirs_exist_ok=True)
+    (await connected(url, new, new))[1].close()
+
+
+async def test_clients_are_served_while_the_servers_own_certificate_is_replaced(
+    url: str, known: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls_listener, "AUTHORITY_CHECK_SECONDS", 0)
+    old, new = shutil.copytree(known, tmp_path / "old"), certificates(tmp_path, "new")
+    reader, writer = await connected(url, old, old)
+
+    for file, authority in (("key.pem", old), ("cert.pem", new)):
+        shutil.copy(new / file, known)
+        (await connected(url, old, authority))[1].close()
+
+    await list_secrets(reader, writer)
+    writer.close()
 
 
 def count_input(request: Request) -> None:
@@ -111,7 +162,7 @@ async def test_a_client_whose_connection_breaks_is_noticed_without_a_new_line(kn
     fixture = make_fixture(a_service("web"))
     fixture.control.log_source = source = ScriptedLogs(pb.ServiceLogsResponse(lines=[a_line("one")]))
     api = EngineAPI([], FakeNode(fixture))
-    listener = TlsListener(server_context(known), api.connect)
+    listener = TlsListener(known, api.connect)
     await listener.start("127.0.0.1", 0)
     context = ssl.create_default_context(cafile=known / "ca.pem")
     context.load_cert_chain(known / "cert.pem", known / "key.pem")
