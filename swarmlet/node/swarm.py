@@ -43,7 +43,7 @@ from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import certificate_remedy, containers_left_warning, no_response
 from swarmlet.node.host.advertise import address_from_here, listen_address
 from swarmlet.node.host.networks import network_of, table_file
-from swarmlet.node.host.runtimes import memory_meter, start_cleanup
+from swarmlet.node.host.runtimes import memory_meter, start_cleanup, why_unresponsive
 from swarmlet.node.process.memory import trim_periodically
 from swarmlet.node.role import RETRY_SECONDS, RoleFollower
 from swarmlet.node.security.cert_renewal import CertificateRenewer
@@ -285,6 +285,12 @@ class SwarmNode:
                 '"swarmlet swarm join" to let it join again as a new node'
             )
             log.error("this node was removed from the swarm; its tasks are stopped", remedy=self.error)
+            await cancel(*(task for task in self._tasks if task.get_name() in ("role", "join")))
+            # Nobody tells a removed node that it has left the Raft group. Without a demotion, a swarm that
+            # was recreated may have removed it, and then only its log may have the old group's last changes.
+            if self.manager is not None and self._is_demoted(self.manager):
+                self.manager.stop_rejected()
+                await self._wait_for_demotion()
             await self._tear_down()
         except AlreadyExists as error:
             await asyncio.to_thread(self._copy.set, error)
@@ -345,16 +351,24 @@ class SwarmNode:
 
     async def _require_worker(self) -> None:
         """Raises FailedPrecondition on a manager. Waits for one that has just been demoted."""
-        own = self.manager and self.manager.store.view.nodes.get(self.identity.node_id)
-        # The group may remove this manager before its own log has applied the demotion.
-        if own and pb.NODE_ROLE_WORKER in (own.spec.role, self._role.wanted):
-            managing = [task for task in self._tasks if task.get_name() == "manager"]
-            await asyncio.wait(managing, timeout=DEMOTION_SECONDS)
+        if self.manager is not None and self._is_demoted(self.manager):
+            await self._wait_for_demotion()
         if self.manager is not None:
             from swarmlet.node.manager.quorum_warnings import manager_leave_warning
 
             view = self.manager.store.view
             raise FailedPrecondition(manager_leave_warning(self.manager.raft, view.hostname))
+
+    def _is_demoted(self, manager: Manager) -> bool:
+        """Whether this manager knows that it is to be a worker."""
+        own = manager.store.view.nodes.get(self.identity.node_id)
+        # The group may remove this manager before its own log has applied the demotion.
+        return pb.NODE_ROLE_WORKER in (self._role.wanted, own and own.spec.role)
+
+    async def _wait_for_demotion(self) -> None:
+        """Waits until the manager has stopped and discarded its state, but not for ever."""
+        managing = [task for task in self._tasks if task.get_name() == "manager"]
+        await asyncio.wait(managing, timeout=DEMOTION_SECONDS)
 
     async def leave(self, *, force: bool) -> list[str]:
         """Gives up this node's vote, tasks and networks; returns warnings. Call `stop` afterwards.
@@ -364,7 +378,7 @@ class SwarmNode:
         """
         if not force:
             await self._require_worker()
-        engine_error = await self._engine_error()
+        engine_error = await why_unresponsive(self._runtime, ENGINE_SECONDS)
         if engine_error and not force:
             raise FailedPrecondition(
                 f"this node cannot remove its tasks, because its engine does not answer ({engine_error}). "
@@ -382,17 +396,6 @@ class SwarmNode:
             async with asyncio.timeout(ENGINE_SECONDS if engine_error else None):
                 await self.network.clear()
         return list(filter(None, warnings))
-
-    async def _engine_error(self) -> str:
-        """Returns why the container engine does not respond; empty if it does."""
-        try:
-            async with asyncio.timeout(ENGINE_SECONDS):
-                await self._runtime.describe()
-        except TimeoutError:
-            return f"no answer within {ENGINE_SECONDS:.0f} s"
-        except SwarmletError as error:
-            return error.message
-        return ""
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(coroutine, name=name)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from swarmlet.agent.memory import MeasureMemory
 from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb, taskstate
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.sockets.local import NOWHERE, docker_socket_of, task_socket_beside
 from swarmlet.node.state.directory import RuntimeChoice, StateDir
@@ -126,6 +126,18 @@ def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], 
     assert isinstance(runtime, DockerRuntime)
     runtime.watch_disk(state.worker / "images.json", disk_changed)
     return runtime.cleanup
+
+
+async def why_unresponsive(runtime: Runtime, seconds: float) -> str:
+    """Returns why the container engine does not respond within `seconds`; empty if it does."""
+    try:
+        async with asyncio.timeout(seconds):
+            await runtime.describe()
+    except TimeoutError:
+        return f"no answer within {seconds:.0f} s"
+    except SwarmletError as error:
+        return error.message
+    return ""
 
 
 def memory_meter(runtime: Runtime) -> MeasureMemory | None:

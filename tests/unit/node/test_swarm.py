@@ -1,4 +1,4 @@
-"""A node that becomes a manager."""
+"""A node that becomes a manager, or stops being one."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import asyncio
 import errno
 import itertools
 import os
+import random
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -16,11 +19,16 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.node import swarm
+from swarmlet.node.config import DaemonConfig
+from swarmlet.node.daemon import Daemon
+from swarmlet.node.lifecycle import Node
 from swarmlet.node.manager.manager import Manager
 from swarmlet.node.role import RoleFollower
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore
 from swarmlet.node.swarm import SwarmNode
+from swarmlet.raft.state import RaftSettings
+from tests.freeport import free_port
 from tests.unit.node.statedirs import a_state_directory
 
 
@@ -173,3 +181,64 @@ async def test_moving_a_superseded_raft_log_aside_is_retried_on_a_full_disk(
     assert (tmp_path / "raft.before" / "keys").exists()
     assert next(calls) > full_at
     state.close()
+
+
+@asynccontextmanager
+async def running(state_dir: Path, port: int) -> AsyncIterator[Node]:
+    """Runs a daemon whose manager, once it is out of the group, takes long to ask the others about that."""
+    config = DaemonConfig(
+        state_dir=state_dir,
+        socket=state_dir.with_suffix(".sock"),
+        docker_socket="none",
+        dashboard_addr="none",
+        runtime="process",
+        listen_addr=f"127.0.0.1:{port}",
+        advertise_addr=f"127.0.0.1:{port}",
+        raft=RaftSettings(heartbeat_seconds=0.2, election_seconds_min=1.5, election_seconds_max=3.0),
+    )
+    daemon = Daemon(config, rng=random.Random())
+    await daemon.start()
+    try:
+        yield daemon.node
+    finally:
+        await daemon.stop()
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_recreated", [False, True])
+async def test_a_removed_manager_discards_its_state_unless_the_swarm_was_recreated_without_it(
+    tmp_path: Path, is_recreated: bool
+) -> None:
+    port = free_port()
+    async with running(tmp_path / "a", free_port()) as leader, AsyncExitStack() as second:
+        other = await second.enter_async_context(running(tmp_path / "b", port))
+        made = await leader.init(pb.SwarmInitRequest())
+        join = pb.SwarmJoinRequest(remote_address=made.join_address, token=made.manager_join_token)
+        node_id = (await other.join(join)).node_id
+        await until(lambda: other.swarm.is_connected)
+        if is_recreated:
+            await second.aclose()
+            await leader.init(pb.SwarmInitRequest(force_new_cluster=True))
+        else:
+            node = (await leader.control().get_node(pb.GetNodeRequest(reference=node_id))).node
+            spec = pb.NodeSpec(role=pb.NODE_ROLE_WORKER)
+            await leader.control().update_node(
+                pb.UpdateNodeRequest(node_id=node_id, version=node.version.index, spec=spec)
+            )
+            await until(lambda: node_id not in leader.swarm.manager.raft.core.members)
+
+        await leader.control().remove_node(pb.RemoveNodeRequest(node_id=node_id, force=True))
+        if is_recreated:
+            other = await second.enter_async_context(running(tmp_path / "b", port))
+        await until(
+            lambda: other.swarm.error and not any(t.get_name() == "agent" for t in other.swarm._tasks)
+        )
+
+        assert other.swarm.manager is None
+        assert bool(list(tmp_path.glob("b/raft*/journal"))) == is_recreated
