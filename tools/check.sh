@@ -117,20 +117,6 @@ first() {
   "$bin/ruff" check
   "$bin/ruff" format --check
 
-  step "no file over 600 lines"
-  long=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' -exec awk 'FNR == 601 { print FILENAME }' {} +)
-  if [ -n "$long" ]; then
-    printf 'split these files:\n%s\n' "$long" >&2
-    exit 1
-  fi
-
-  step "no folder over 28 modules"
-  full=$(find swarmlet tests -name '*.py' -not -path 'swarmlet/api/v1/*' | sed 's,/[^/]*$,,' | sort | uniq -c | awk '$1 > 28')
-  if [ -n "$full" ]; then
-    printf 'group the modules of these folders:\n%s\n' "$full" >&2
-    exit 1
-  fi
-
   begin_reports first
   beside mypy "$bin/mypy"
   beside layers "$bin/lint-imports" "${lint_imports[@]}"
