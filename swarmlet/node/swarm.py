@@ -121,6 +121,7 @@ class SwarmNode:
         self._is_stopping = False
         self._has_had_session = asyncio.Event()
         self._leader_generation = 0
+        self._was_demoted = False
         self.network = network_of(
             membership,
             config,
@@ -351,7 +352,8 @@ class SwarmNode:
 
     async def _require_worker(self) -> None:
         """Raises FailedPrecondition on a manager. Waits for one that has just been demoted."""
-        if self.manager is not None and self._is_demoted(self.manager):
+        is_to_be_worker = self._role.wanted == pb.NODE_ROLE_WORKER
+        if self.manager is not None and (is_to_be_worker or self._is_demoted(self.manager)):
             await self._wait_for_demotion()
         if self.manager is not None:
             from swarmlet.node.manager.quorum_warnings import manager_leave_warning
@@ -360,10 +362,10 @@ class SwarmNode:
             raise FailedPrecondition(manager_leave_warning(self.manager.raft, view.hostname))
 
     def _is_demoted(self, manager: Manager) -> bool:
-        """Whether this manager knows that it is to be a worker."""
+        """Whether this manager knows that its own Raft group has demoted it."""
         own = manager.store.view.nodes.get(self.identity.node_id)
         # The group may remove this manager before its own log has applied the demotion.
-        return pb.NODE_ROLE_WORKER in (self._role.wanted, own and own.spec.role)
+        return self._was_demoted or (own is not None and own.spec.role == pb.NODE_ROLE_WORKER)
 
     async def _wait_for_demotion(self) -> None:
         """Waits until the manager has stopped and discarded its state, but not for ever."""
@@ -584,6 +586,9 @@ class SwarmNode:
         self._leader_generation = info.generation
         self._has_had_session.set()
         desired = info.node.spec.role
+        # A manager whose group has no leader may hear of its role from a swarm that was restored without it.
+        has_leader = self.manager is not None and self.manager.raft.leader is not None
+        self._was_demoted = desired == pb.NODE_ROLE_WORKER and (self._was_demoted or has_leader)
         if self.manager is not None:
             self.manager.raft.core.reported_managers = info.managers
             self._correct_address(self.manager, info.managers)

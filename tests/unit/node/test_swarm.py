@@ -211,6 +211,25 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 @pytest.mark.integration
+async def test_a_removed_manager_keeps_its_state_if_only_another_group_has_called_it_a_worker(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path / "b", free_port()) as other:
+        async with running(tmp_path / "a", free_port()) as leader:
+            made = await leader.init(pb.SwarmInitRequest())
+            await other.join(
+                pb.SwarmJoinRequest(remote_address=made.join_address, token=made.manager_join_token)
+            )
+            await until(lambda: other.swarm.is_connected)
+        await until(lambda: other.swarm.manager.raft.leader is None)
+
+        # As from a leader that was restored from a backup in which this node is a worker.
+        other.swarm._session_changed(pb.SessionInfo(node=pb.Node(spec=pb.NodeSpec(role=pb.NODE_ROLE_WORKER))))
+
+        assert not other.swarm._is_demoted(other.swarm.manager)
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("is_recreated", [False, True])
 async def test_a_removed_manager_discards_its_state_unless_the_swarm_was_recreated_without_it(
     tmp_path: Path, is_recreated: bool
