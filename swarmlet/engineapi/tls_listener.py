@@ -10,6 +10,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -137,9 +138,12 @@ class TlsListener:
 
 
 def _read_files(directory: Path) -> list[bytes]:
-    """Returns the contents of `FILES`. That of a missing file is empty."""
-    paths = (directory / name for name in FILES)
-    return [path.read_bytes() if path.is_file() else b"" for path in paths]
+    """Returns the contents of `FILES`. That of a missing or unreadable file is empty."""
+    contents = dict.fromkeys(FILES, b"")
+    for name in FILES:
+        with suppress(OSError):
+            contents[name] = (directory / name).read_bytes()
+    return list(contents.values())
 
 
 async def _splice(client: _TlsConnection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
