@@ -90,6 +90,11 @@ def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> p
     if not is_held_back(service):
         if (stable := _stable_of(view, service)) is not None:
             gate.stable.CopyFrom(stable)
+            # For `has_stale_gateway`.
+            for network in filter(
+                None, (view.networks.get(config.target) for config in stable.spec.networks)
+            ):
+                gate.stable.networks_attachments.add().network.spec.internal_only = network.spec.internal_only
         gate.stable_digest = gate.digest
     gate.digest = digest
     gate.ClearField("step")

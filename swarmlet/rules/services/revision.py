@@ -89,12 +89,14 @@ def leaves_ingress(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
 
 
 def has_stale_gateway(task: pb.Task, desired: pb.EndpointSpec) -> bool:
-    """Whether the task's only way out is the ingress network, which `desired` does not need any more."""
-    if needs_ingress(desired):
+    """Whether the task's only way out came with ports or routes, and `desired` has none.
+
+    A port in host mode needs that way too.
+    """
+    if desired.ports or needs_ingress(desired) or not needs_ingress(task.endpoint.spec):
         return False
     specs = [attachment.network.spec for attachment in task.networks_attachments]
-    other_specs = [spec for spec in specs if not spec.ingress]
-    return 0 < len(other_specs) < len(specs) and all(spec.internal_only for spec in other_specs)
+    return {spec.internal_only for spec in specs if not spec.ingress} == {True}
 
 
 def _waits_for_removed_route(task: pb.Task, desired: pb.EndpointSpec) -> bool:

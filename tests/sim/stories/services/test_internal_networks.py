@@ -5,10 +5,18 @@ from __future__ import annotations
 import asyncio
 from unittest import mock
 
+from swarmlet.api import pb
 from swarmlet.rules.services import updates
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.overlays import swarm
-from tests.sim.stories.services.updates import ROLLBACK, WAITING_CREATE, WAITING_UPDATE, containers, run_all
+from tests.sim.stories.services.updates import (
+    ROLLBACK,
+    WAITING_CREATE,
+    WAITING_UPDATE,
+    containers,
+    run_all,
+    state_of,
+)
 
 NETWORKS = ("network create -d overlay --internal sealed", "network create -d overlay open")
 CREATE = f"{WAITING_CREATE} --replicas 2 --network sealed"
@@ -33,6 +41,15 @@ async def test_tasks_are_replaced_when_the_last_port_is_removed(operator):
 
 
 @story(swarm)
+async def test_the_removal_is_held_at_its_canary(operator):
+    await run_all(operator, *NETWORKS, f"{CREATE} --publish 8080:80 --update-canary 1 ok:1")
+
+    await run_all(operator, f"{WAITING_UPDATE} --publish-rm 80 web")
+
+    assert (len(ids_on_ingress(operator)), state_of(operator)) == (1, pb.UPDATE_STATE_HELD)
+
+
+@story(swarm)
 async def test_the_dry_run_of_the_removal_says_that_tasks_are_replaced(operator):
     await run_all(operator, *NETWORKS, f"{CREATE} --publish 8080:80 ok:1")
 
@@ -53,7 +70,12 @@ async def test_an_automatic_rollback_of_a_new_port_keeps_the_tasks_that_never_ha
     assert (len(containers(operator)), ids_on_ingress(operator)) == (2, set())
 
 
-@story(swarm, {"flags": "--network open"}, {"flags": "--publish 8443:443"})
+@story(
+    swarm,
+    {"flags": "--network open"},
+    {"flags": "--publish 8443:443"},
+    {"flags": "--publish mode=host,published=8081,target=81"},
+)
 async def test_tasks_that_have_another_way_out_are_kept(operator):
     await run_all(operator, *NETWORKS, f"{CREATE} --publish 8080:80 {operator.case['flags']} ok:1")
     ids_before = ids_on_ingress(operator)
