@@ -33,6 +33,7 @@ from tests.sim.harness.runs.projectschedule import project_schedule
 from tests.sim.harness.runs.raftruns import play_raft, raft_schedule, weak_power_schedule
 from tests.sim.harness.runs.raftweather import play_weather, weather_schedule
 from tests.sim.harness.runs.schedule import Schedule
+from tests.sim.harness.transactions.run import play_transactions, transaction_schedule
 from tests.sim.harness.world.clock import run_virtually
 
 SCHEDULES: dict[str, Callable[[int], Schedule]] = {
@@ -45,6 +46,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "release": release_schedule,
     "bad-releases": bad_release_schedule,
     "gaps": gap_schedule,
+    "transactions": transaction_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
     "history": history_schedule,
@@ -88,6 +90,7 @@ def play(schedule: Schedule) -> Outcome:
             "release": _play_budget,
             "bad-releases": _play_budget,
             "gaps": _play_gaps,
+            "transactions": lambda played: Outcome(played.kind, played.seed, play_transactions(played)),
             "operator": _play_operator,
             "project": _play_operator,
             "history": _play_history,

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from swarmlet.agent.manager_client import REPORT_SECONDS, ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
+from swarmlet.api.wire import AUTHOR_METADATA
 from swarmlet.control.control import Control
 from swarmlet.control.interface import OPERATIONS, Handling
 from swarmlet.manager.calls.agent_rpc import AgentRpc
@@ -120,8 +121,14 @@ class ControlStub:
         def method(manager: Callee) -> Any:
             return operation.of(manager._control)
 
-        def unary(request: Any, timeout: float | None = None, **_: Any) -> Any:
-            return channel.unary(address, method, request, timeout)
+        def unary(request: Any, timeout: float | None = None, metadata: Any = ()) -> Any:
+            if (encoded := dict(metadata).get(AUTHOR_METADATA)) is None:
+                return channel.unary(address, method, request, timeout)
+            # Only a call with an author is audited, and fenced by its command record.
+            author = pb.Author.FromString(encoded)
+            return channel.unary(
+                address, lambda callee: operation.of(callee._control.by(author)), request, timeout
+            )
 
         def stream(request: Any, **_: Any) -> StreamCall:
             return channel.stream(address, lambda manager, _: method(manager)(copied(request)))
