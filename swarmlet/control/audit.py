@@ -178,7 +178,8 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
         # A command's changes are audited, but not the updates of its command record.
         return
     changed_fields: list[str] = []
-    for written in entry.changes:
+    changes = transaction.changes
+    for written in changes:
         if written.object.HasField("task"):
             continue
         value = unwrap(written.object)
@@ -201,10 +202,10 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
         return
     # Only a call's first transaction: what the leader has begun on a node, it also completes.
     if work_id := getattr(call.request, "work_id", ""):
-        fence(transaction, entry, work_id)
+        fence(transaction, work_id)
     call.attempts.append(entry.operation_id)
     if call.operation.is_stream or not entry.records:
-        services = (write.object.service.id for write in entry.changes if write.object.HasField("service"))
+        services = (write.object.service.id for write in changes if write.object.HasField("service"))
         event = call.event or _call_event(view, call, next(services, ""))
         if changed_fields and event.action == "update":
             event.attributes["changed"] = " ".join(changed_fields)

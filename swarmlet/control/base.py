@@ -1,7 +1,8 @@
 """The base class of the parts of `Control`: store transactions, and objects as users see them.
 
-A write is done once per operation id, on the leader, and never based on old state. Every object that
-control returns passes `ControlBase._prepare`: it removes secrets, and adds what only this manager knows.
+A write is done once per operation id, on the leader, and never based on old state. A check is safe from
+simultaneous writes if it runs within the function that is passed to `_commit`. Every object that control
+returns passes `ControlBase._prepare`: it removes secrets, and adds what only this manager knows.
 """
 
 from __future__ import annotations

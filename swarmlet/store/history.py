@@ -26,6 +26,9 @@ REVISIONS_SHOWN: Final = 10
 REVISIONS_KEPT: Final = REVISIONS_SHOWN + 1
 """One more than is shown, to compute what the oldest shown revision changed."""
 
+ReadKey = tuple[str] | tuple[str, str, object]
+"""What a transaction has read: all objects of a kind, or those of a kind under one key of an index."""
+
 
 class Record(NamedTuple):
     """An encoded `AuditRecord`, with what readers select it by."""
@@ -50,6 +53,8 @@ class History:
         """The Raft index of the newest record."""
         self.dropped_index = 0
         """The Raft index of the newest record dropped since this manager started or restored a snapshot."""
+        self.reads: set[ReadKey] | None = None
+        """As in a `Table`. Revisions change only with their service, so they count as a part of it."""
 
     def records_after(self, index: int) -> list[Record]:
         """Returns the audit records after a raft index, oldest first."""
@@ -61,17 +66,25 @@ class History:
 
     def revisions_of(self, service_id: str) -> list[pb.ServiceRevision]:
         """Returns copies of the service's revisions, oldest first."""
+        if self.reads is not None:
+            self.reads.add(("service", "id", service_id))
         return [pb.ServiceRevision.FromString(data) for data in self._revisions.get(service_id, ())]
 
     def has_revisions(self, service_id: str) -> bool:
+        if self.reads is not None:
+            self.reads.add(("service", "id", service_id))
         return service_id in self._revisions
 
     def refers_to(self, version_id: str) -> bool:
         """Whether a revision uses this version of a secret or config, or the pushed image of this name."""
+        if self.reads is not None:
+            self.reads.add(("service",))
         return version_id in self._version_counts
 
     def service_ids(self) -> list[str]:
         """Returns the ids of the services that have revisions."""
+        if self.reads is not None:
+            self.reads.add(("service",))
         return list(self._revisions)
 
     @property

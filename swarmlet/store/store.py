@@ -6,24 +6,33 @@ that does not await sees one consistent state.
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Protocol
 
 import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
-from swarmlet.api.errors import AlreadyExists, Conflict, InvalidArgument, SwarmletError
+from swarmlet.api.errors import (
+    AlreadyExists,
+    Conflict,
+    InvalidArgument,
+    SwarmletError,
+    Unavailable,
+    UnknownOutcome,
+)
 from swarmlet.api.features import FEATURE_LEVEL, require_level
 from swarmlet.api.ids import new_id
 from swarmlet.store import volume_differences
 from swarmlet.store.authors import acting_as
+from swarmlet.store.isolation import Ticket, TransactionQueue
 from swarmlet.store.snapshot import Restoring, encoded_state
 from swarmlet.store.tables import REFERENCES, StoredObject, Table, Tables, copy_of, unwrap
 from swarmlet.store.time_slicer import TimeSlicer
@@ -35,6 +44,9 @@ OPERATIONS_REMEMBERED = 10_000
 """How many operation ids are kept to recognise a repeated one."""
 RETRIES_MAX = 50
 """How often a change is tried while it conflicts; of several that conflict, one succeeds every time."""
+
+_Fill = Callable[[Transaction], bool]
+"""Makes a transaction's changes, and returns whether to commit it."""
 
 log = structlog.get_logger(__name__)
 
@@ -79,20 +91,21 @@ class Store:
         self._feature_level = feature_level
         self.view = Tables()
         """The state as it is now; do not hold a result across an await."""
+        self._queue = TransactionQueue(self.view)
         self._operations: dict[str, int] = {}
         self._listeners: dict[Listener, None] = {}
         self._proposer: Proposer | None = None
         self._now = now
         self._rng = rng
         self.annotate: Callable[[Transaction, pb.Transaction], None] = lambda _transaction, _entry: None
-        """Adds to a transaction's log entry its history and its fence, or refuses it. Set by `control`."""
+        """Adds a transaction's history to its log entry, and fences or refuses it. Set by `control`."""
         self.applied_index = 0
         self.time_slicer = TimeSlicer()
         """For long computations on this state."""
         self.transactions = 0
         """How many transactions were committed for callers on this manager."""
         self.conflicts = 0
-        """How many transactions were refused because another was committed first. They are retried."""
+        """How many transactions were run again because another came first."""
 
     def operation_index(self, operation_id: str) -> int | None:
         """The raft index at which an operation was applied, if it was and is remembered."""
@@ -131,31 +144,28 @@ class Store:
     async def update(self, change: Callable[[Transaction], object], *, operation_id: str = "") -> None:
         """Runs `change` and commits what it did, whole or not at all; returns when applied here.
 
-        `change` must not await, and is run again, on newer state, if another change was committed first. If
-        it raises, nothing is written, and the exception is passed on. An operation whose `operation_id` was
-        applied before is not repeated.
+        It is serializable: all that `change` reads of the tables is still so at its place in the log.
+        `change` must not await, and is run again, on newer state, if another change came first. If it raises,
+        nothing is written, and the exception is passed on. An operation whose `operation_id` was applied
+        before is not repeated.
 
-        Raises what the proposer raises, Conflict when other changes were first every time, InvalidArgument
+        Raises what the proposer raises, Conflict when `apply` refuses it every time, InvalidArgument
         when the change is larger than the transaction's `bytes_max`.
         """
-        conflict: SwarmletError | None = None
-        for _ in range(RETRIES_MAX):
+
+        def fill(transaction: Transaction) -> bool:
             if operation_id in self._operations:
-                return
-            transaction = self._begin()
+                return False
             change(transaction)
-            if not transaction.changes:
-                return
             if transaction.size_bytes > transaction.bytes_max:
                 raise InvalidArgument(
                     f"too large: {transaction.size_bytes} bytes, at most {transaction.bytes_max} are allowed"
                 )
-            try:
-                await self._commit(transaction, operation_id)
-            except (Conflict, AlreadyExists) as error:
-                # If the object is a true duplicate, `change` raises that in its next run.
-                conflict = error
-            else:
+            return bool(transaction.changes)
+
+        for _ in range(RETRIES_MAX):
+            # If the object is a true duplicate, `change` raises that in its next run.
+            if (conflict := await self._commit(fill, operation_id)) is None:
                 return
         raise Conflict(f"gave up after {RETRIES_MAX} attempts: {conflict}")
 
@@ -164,10 +174,8 @@ class Store:
 
         Raises as `update`.
         """
-        for _ in range(RETRIES_MAX - 1):
-            with suppress(Conflict):
-                return await self._commit(self._begin(), operation_id)
-        return await self._commit(self._begin(), operation_id)
+        if conflict := await self._commit(lambda _: True, operation_id):
+            raise conflict
 
     async def batch(self, units: Iterable[Unit]) -> int:
         """Commits many independent units in as few transactions as the limits allow.
@@ -175,6 +183,8 @@ class Store:
         A unit is never split; one that is too large by itself goes alone. It may be run
         again, on newer state, so it checks what it relies on; one that raises Conflict,
         NotFound or AlreadyExists is left out. Returns the number of changes committed.
+
+        It is isolated from every `update`. Against other batches, only the objects it writes are checked.
 
         Raises what the proposer raises, and Conflict when others were faster every time;
         the transactions before that are committed.
@@ -190,57 +200,98 @@ class Store:
 
     async def _commit_group(self, units: list[Unit], start: int) -> tuple[int, int]:
         """Commits as many units from `start` on as fit; returns (changes committed, units done with)."""
+        count = taken = 0
+
+        def fill(units_max: int, transaction: Transaction) -> bool:
+            nonlocal count, taken
+            taken = sum(1 for _ in takewhile(transaction.try_unit, islice(units, start, start + units_max)))
+            count = len(transaction.changes)
+            return count > 0
+
         for attempt in range(RETRIES_MAX):
             # A smaller group after each conflict: it collides with fewer changes of others.
             units_max = max(1, CHANGES_MAX >> attempt) if attempt else len(units)
-            group = islice(units, start, start + units_max)
-            transaction, taken = await self.time_slicer.run(partial(self._fill_transaction, group))
-            if not (changes := transaction.changes):
-                return 0, taken
-            try:
-                await self._commit(transaction, "")
-            except (Conflict, AlreadyExists):
-                continue
-            return len(changes), taken
+            if await self._commit(partial(fill, units_max), "", is_batch=True) is None:
+                return count, taken
         raise Conflict(f"gave up after {RETRIES_MAX} attempts: update out of sequence")
 
-    def _fill_transaction(self, units: Iterator[Unit]) -> tuple[Transaction, int]:
-        """A transaction with as many units as fit, and how many units these are."""
-        transaction = self._begin()
-        taken = 0
-        for unit in units:
-            if not transaction.try_unit(unit):
-                break
-            taken += 1
-        return transaction, taken
+    async def _commit(
+        self, fill: _Fill, operation_id: str, *, is_batch: bool = False
+    ) -> SwarmletError | None:
+        """Runs `fill` until no other transaction is in its way, and waits until its entry is applied.
 
-    def _begin(self) -> Transaction:
-        return Transaction(self.view, lambda: new_id(self._rng))
-
-    async def _commit(self, transaction: Transaction, operation_id: str) -> None:
-        """Proposes the transaction to Raft and waits until it is applied. Raises the error if refused."""
-        if self._proposer is None:
-            raise RuntimeError("the store has no proposer")
-        entry = pb.Transaction(operation_id=operation_id or new_id(self._rng), changes=transaction.changes)
-        self.annotate(transaction, entry)
-        if not entry.changes and not entry.records:
-            return
-        for change in entry.changes:
-            volume_differences.shorten(change, self.view)
-        now = self._now()
-        entry.time.seconds = int(now.timestamp())
-        entry.time.nanos = now.microsecond * 1000
-        # Work that applying the entry sets off is not the author's.
-        with acting_as(None):
-            outcome = await self._proposer.propose(entry.SerializeToString())
-        if isinstance(outcome, SwarmletError):
+        Returns the conflict with which `apply` has refused it, if any.
+        """
+        with self._queue.ticket(is_batch=is_batch) as ticket:
+            prepare = partial(self._prepare, ticket, fill, operation_id)
+            while True:
+                entry, may_propose = await self.time_slicer.run(prepare) if is_batch else prepare()
+                if entry is None:
+                    return None
+                if may_propose:
+                    break
+                self.conflicts += 1
+                await self._wait_for_turn(ticket)
+            try:
+                outcome = await self._propose(entry)
+            except (UnknownOutcome, asyncio.CancelledError):
+                self._queue.doubt(ticket)
+                raise
+        if isinstance(outcome, Conflict | AlreadyExists):
             self.conflicts += isinstance(outcome, Conflict)
+            return outcome
+        if isinstance(outcome, SwarmletError):
             raise outcome
         if isinstance(outcome, Exception):
             raise SwarmletError(
                 f"the managers failed to apply the change ({type(outcome).__name__}); see their logs"
             )
         self.transactions += 1
+        return None
+
+    def _prepare(self, ticket: Ticket, fill: _Fill, operation_id: str) -> tuple[pb.Transaction | None, bool]:
+        """Runs a transaction. Returns its log entry, if it needs one, and whether to propose that now."""
+        transaction = Transaction(self.view, lambda: new_id(self._rng))
+        with self.view.recording(ticket.reads):
+            if not fill(transaction):
+                return None, False
+            entry = pb.Transaction(operation_id=operation_id or new_id(self._rng))
+            self.annotate(transaction, entry)
+        changes = transaction.changes
+        if not changes and not entry.records:
+            return None, False
+        entry.changes.extend(changes)
+        for change in entry.changes:
+            volume_differences.shorten(change, self.view)
+        return entry, self._queue.try_propose(ticket, changes)
+
+    async def _wait_for_turn(self, ticket: Ticket) -> None:
+        """Waits until no transaction blocks the ticket. Raises NotLeader or Unavailable."""
+        while (blocker := self._queue.blocker_of(ticket)) is not None:
+            if blocker not in self._queue.in_doubt:
+                await blocker.moved.wait()
+                continue
+            try:
+                # Nobody awaits the blocker any more. Any later entry settles it, so propose an empty one.
+                await self._propose(pb.Transaction(operation_id=new_id(self._rng)))
+            except UnknownOutcome as error:
+                raise Unavailable("the managers have not confirmed an earlier write yet") from error
+
+    async def _propose(self, entry: pb.Transaction) -> object:
+        """Proposes the entry to Raft, and returns what `apply` has returned for it here."""
+        if self._proposer is None:
+            raise RuntimeError("the store has no proposer")
+        now = self._now()
+        entry.time.seconds = int(now.timestamp())
+        entry.time.nanos = now.microsecond * 1000
+        earlier = list(self._queue.in_doubt)
+        # Work that applying the entry sets off is not the author's.
+        with acting_as(None):
+            outcome = await self._proposer.propose(entry.SerializeToString())
+        # What was proposed before this entry is applied by now, or never will be.
+        for ticket in earlier:
+            self._queue.remove(ticket)
+        return outcome
 
     def apply(self, index: int, data: bytes) -> SwarmletError | None:
         """Applies one committed entry; the result is the same on every manager.
@@ -275,7 +326,11 @@ class Store:
         return None
 
     def _check(self, writes: list[_Write]) -> None:
-        """Raises the error for which the transaction as a whole cannot be applied now."""
+        """Raises the error for which the transaction as a whole cannot be applied now.
+
+        These checks are frozen: logs have entries that they refused, and older leaders rely on them. A new
+        rule belongs in the transaction, which `isolation` protects.
+        """
         changed: set[tuple[str, str]] = set()
         for write in writes:
             kind, old = write.table.kind, write.old

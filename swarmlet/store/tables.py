@@ -2,11 +2,14 @@
 
 One table per kind of object. Objects are immutable by convention: to change one, copy it. Plain dicts, so a
 consistent copy of a table for a snapshot is a shallow copy.
+
+Every method that reads objects records that in `reads`, on which `isolation` depends.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import count
 from typing import Any, Generic, TypeVar
 
@@ -23,7 +26,7 @@ from swarmlet.rules.data.volumes import has_mounts, is_moving
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.services.budget import budget_group
 from swarmlet.rules.services.in_use import is_removed, references, stored_references
-from swarmlet.store.history import History
+from swarmlet.store.history import History, ReadKey
 
 StoredObject = (
     pb.Cluster
@@ -93,18 +96,27 @@ class Table(Generic[T]):
         self._keys_by_id: dict[str, dict[str, tuple[object, ...]]] = {}
         self._revisions: dict[str, dict[object, int]] = {name: {} for name in followed}
         self._specs_since: dict[str, int] | None = {} if dates_specs else None
+        self.reads: set[ReadKey] | None = None
 
     def __len__(self) -> int:
+        if self.reads is not None:
+            self.reads.add((self.kind,))
         return len(self._by_id)
 
     def __iter__(self) -> Iterator[T]:
+        if self.reads is not None:
+            self.reads.add((self.kind,))
         return iter(list(self._by_id.values()))
 
     def get(self, object_id: str) -> T | None:
+        if self.reads is not None:
+            self.reads.add((self.kind, "id", object_id))
         return self._by_id.get(object_id)
 
     def by_name(self, name: str) -> T | None:
         """Returns the object with this name, if any. Only for kinds whose names are unique."""
+        if self.reads is not None:
+            self.reads.add((self.kind, "unique_name", name))
         object_id = self._by_name.get(name)
         return None if object_id is None else self._by_id[object_id]
 
@@ -114,17 +126,25 @@ class Table(Generic[T]):
         That order is this manager's own (a restored snapshot has the order of creation): callers that need
         the same order on every manager have to sort.
         """
+        if self.reads is not None:
+            self.reads.add((self.kind, index, key))
         return [self._by_id[i] for i in self._by_key[index].get(key, ())]
 
     def count(self, index: str, key: object) -> int:
+        if self.reads is not None:
+            self.reads.add((self.kind, index, key))
         return len(self._by_key[index].get(key, ()))
 
     def has(self, index: str, key: object, object_id: str) -> bool:
         """Whether the index has that object under `key`."""
+        if self.reads is not None:
+            self.reads.add((self.kind, "id", object_id))
         return object_id in self._by_key[index].get(key, ())
 
     def index_keys(self, index: str) -> list[Any]:
         """Every key under which the index has an object, each once."""
+        if self.reads is not None:
+            self.reads.add((self.kind,))
         return list(self._by_key[index])
 
     def revision(self, index: str, key: object) -> int:
@@ -132,6 +152,8 @@ class Table(Generic[T]):
 
         This manager's own, like the order of `find`. Only for followed indexes.
         """
+        if self.reads is not None:
+            self.reads.add((self.kind, index, key))
         return self._revisions[index].get(key, 0)
 
     def is_spec_of(self, value: T, version: int) -> bool:
@@ -139,6 +161,8 @@ class Table(Generic[T]):
 
         Also False if this manager does not know, for example after a restart.
         """
+        if self.reads is not None:
+            self.reads.add((self.kind, "id", value.id))
         assert self._specs_since is not None
         return self._specs_since[value.id] <= version <= value.version.index
 
@@ -147,7 +171,19 @@ class Table(Generic[T]):
         return set(self._key_functions[index](value))
 
     def by_id_prefix(self, prefix: str) -> list[T]:
+        if self.reads is not None:
+            self.reads.add((self.kind,))
         return [value for key, value in self._by_id.items() if key.startswith(prefix)]
+
+    def read_keys(self, value: T) -> Iterator[ReadKey]:
+        """Yields the reads that return the object, as it is stored now or once `value` replaces it."""
+        yield (self.kind,)
+        yield self.kind, "id", value.id
+        for version in (self._by_id.get(value.id), value):
+            if version is not None:
+                yield self.kind, "unique_name", self.unique_name(version)
+                for index, keys_of in self._key_functions.items():
+                    yield from ((self.kind, index, key) for key in keys_of(version))
 
     def name_taken(self, name: str) -> AlreadyExists:
         """The error for a name that another object has."""
@@ -357,7 +393,21 @@ class Tables:
         return self._by_type.values()
 
     def all_objects(self) -> list[StoredObject]:
-        return [value for table in self.all_tables() for value in table._by_id.values()]
+        return [value for table in self.all_tables() for value in table]
+
+    @contextmanager
+    def recording(self, reads: set[ReadKey]) -> Iterator[None]:
+        """Adds to `reads` what is read of these tables within the block, which must not await."""
+        self._record_in(reads)
+        try:
+            yield
+        finally:
+            self._record_in(None)
+
+    def _record_in(self, reads: set[ReadKey] | None) -> None:
+        self.history.reads = reads
+        for table in self._by_type.values():
+            table.reads = reads
 
     def exchange(self, other: Tables) -> None:
         """Swaps the contents with those of `other`, in one short step."""

@@ -15,7 +15,6 @@ from cryptography import x509
 
 from swarmlet.api import pb
 from swarmlet.api.errors import (
-    AlreadyExists,
     FailedPrecondition,
     InvalidArgument,
     PermissionDenied,
@@ -264,12 +263,7 @@ class CertificateAuthority:
                 inherit_labels(transaction, node)
                 transaction.create(node)
 
-        try:
-            await self.store.update(create)
-        except AlreadyExists:
-            # The same joiner's earlier call was committed in between.
-            if self.store.view.nodes.get(node.id) is None:
-                raise
+        await self.store.update(create)
 
 
 def _manager_lock(cluster: pb.Cluster, role: pb.NodeRole.ValueType) -> pb.ManagerLock | None:

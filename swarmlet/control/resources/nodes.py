@@ -66,9 +66,6 @@ class Nodes(ControlBase):
             was_manager = current.spec.role == pb.NODE_ROLE_MANAGER
             if was_manager and request.spec.role == pb.NODE_ROLE_WORKER:
                 warning = self._check_demotion(transaction.view, current, is_forced=request.force)
-                # Of two demotions that count on each other's node, the store then refuses the second.
-                for other in filter(None, map(transaction.view.nodes.get, sorted(self._staying(current)))):
-                    transaction.update(other)
             elif request.spec.role == pb.NODE_ROLE_MANAGER and not was_manager:
                 _check_version(transaction.view, current)
             if request.spec != current.spec:

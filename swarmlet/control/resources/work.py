@@ -53,6 +53,7 @@ class CommandRecords(ControlBase):
             require_feature("a record of work", WORK_LEVEL, view.feature_level)
             work = pb.Work(id=response.id, spec=spec, author=current_author(), started_at=request.started_at)
             work.expires_at.seconds = int(self.now().timestamp()) + LEASE_SECONDS
+            response.ClearField("overtaken")
             if (former := view.work.by_name(spec.name)) is None:
                 _make_room(transaction)
             else:
@@ -119,31 +120,29 @@ class CommandRecords(ControlBase):
     def _take_restart_lease(self, transaction: Transaction, work: pb.Work) -> None:
         """Revokes the restart lease (the right to restart a node) of all unfinished commands but `work`.
 
-        Their records, if they list nodes, are always written, so that one of two concurrent requests has to
-        retry. A dead command of the same kind that still lists the leased node is superseded.
+        A dead command of the same kind that still lists the leased node is superseded.
         """
         for other in transaction.view.work:
             if other.id == work.id or not (other.spec.node_ids and unfinished(other)):
                 continue
-            with transaction.edit(other) as changed:
-                changed.turn = ""
-                is_gone = not is_alive(other, self.now().timestamp())
-                if is_gone and other.spec.kind == work.spec.kind and work.turn in other.spec.node_ids:
-                    changed.overtaken_by = describe_work(work)
-                    changed.spec.node_ids.remove(work.turn)
-                    if not changed.spec.node_ids:
-                        _set_state(changed, pb.WORK_STATE_FINISHED)
+            changed = deepcopy(other)
+            changed.turn = ""
+            is_gone = not is_alive(other, self.now().timestamp())
+            if is_gone and other.spec.kind == work.spec.kind and work.turn in other.spec.node_ids:
+                changed.overtaken_by = describe_work(work)
+                changed.spec.node_ids.remove(work.turn)
+                if not changed.spec.node_ids:
+                    _set_state(changed, pb.WORK_STATE_FINISHED)
+            if changed != other:
+                transaction.update(changed)
 
 
-def fence(transaction: Transaction, entry: pb.Transaction, work_id: str) -> None:
-    """Adds a versioned write of the command record to the Raft entry, to fence off a superseded command.
-
-    The entry is then refused even if a takeover is in the log, but not yet applied. Raises Superseded.
-    """
-    work = deepcopy(_current(transaction.view, work_id))
-    work.has_changes = True
-    change = entry.changes.add(kind=pb.CHANGE_KIND_UPDATE, expected_version=work.version.index)
-    change.object.work.CopyFrom(work)
+def fence(transaction: Transaction, work_id: str) -> None:
+    """Raises Superseded for a write of a superseded command. Else notes that the command has made changes."""
+    work = _current(transaction.view, work_id)
+    if not work.has_changes:
+        with transaction.edit(work) as changed:
+            changed.has_changes = True
 
 
 def _current(view: Tables, work_id: str) -> pb.Work:

@@ -1,0 +1,107 @@
+"""Makes transactions serializable: the leader's queue of those that wait, or are proposed and not applied.
+
+A transaction runs on the applied state, and the tables record what it reads. It is proposed only if no entry
+that is still under way writes any of that. So it has seen all that concerns it of the entries before it, and
+the log's order is a serial order. Otherwise it waits for those entries, and runs again. Transactions that do
+not read each other's writes are proposed together, and share a sync.
+
+While a transaction waits, later ones that would write what it reads wait behind it, so it cannot starve. A
+refusal never waits: it is based on applied entries alone, and comes before those under way in the order.
+
+Two batches never wait for each other. Controllers plan outside their transactions and correct themselves,
+and the start of many tasks would otherwise take a sync for each step of each controller.
+
+Nothing here is replicated. A new leader has applied all earlier entries before it proposes one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import takewhile
+
+from swarmlet.api import pb
+from swarmlet.store.history import ReadKey
+from swarmlet.store.tables import Tables, unwrap
+
+
+class Ticket:
+    """A transaction's place in the queue, over all of its runs."""
+
+    def __init__(self, view: Tables, *, is_batch: bool) -> None:
+        self.is_batch = is_batch
+        self.reads: set[ReadKey] = set()
+        """Of all runs, so that each wait protects more of what the next run reads."""
+        self.moved = asyncio.Event()
+        """Set when the transaction is proposed, gets in doubt, or leaves the queue."""
+        self._view = view
+        self._changes: Sequence[pb.StoreChange] = ()
+        self._writes: set[ReadKey] | None = None
+
+    def set_changes(self, changes: Sequence[pb.StoreChange]) -> None:
+        self._changes, self._writes = changes, None
+
+    def invalidates(self, reader: Ticket) -> bool:
+        """Whether this transaction changes something that `reader` has read, unless both are batches."""
+        if self.is_batch and reader.is_batch:
+            return False
+        if self._writes is None:
+            # Only on demand: most transactions are never compared, and a task has many index keys.
+            values = (unwrap(change.object) for change in self._changes)
+            self._writes = {key for value in values for key in self._view.table_for(value).read_keys(value)}
+        return not self._writes.isdisjoint(reader.reads)
+
+    def notify(self) -> None:
+        moved, self.moved = self.moved, asyncio.Event()
+        moved.set()
+
+
+class TransactionQueue:
+    def __init__(self, view: Tables) -> None:
+        self._view = view
+        # Ordered sets, oldest first.
+        self._waiting: dict[Ticket, None] = {}
+        self._proposed: dict[Ticket, None] = {}
+        self.in_doubt: set[Ticket] = set()
+        """Proposed transactions whose callers have left without an outcome. They may still be applied."""
+
+    @contextmanager
+    def ticket(self, *, is_batch: bool) -> Iterator[Ticket]:
+        """Yields a new ticket, which leaves the queue when the block ends, unless it is in doubt."""
+        ticket = Ticket(self._view, is_batch=is_batch)
+        try:
+            yield ticket
+        finally:
+            if ticket not in self.in_doubt:
+                self.remove(ticket)
+
+    def try_propose(self, ticket: Ticket, changes: Sequence[pb.StoreChange]) -> bool:
+        """Counts the changes as proposed and returns True, or else queues the ticket as waiting."""
+        ticket.set_changes(changes)
+        if self.blocker_of(ticket) is not None:
+            self._waiting[ticket] = None
+            return False
+        if ticket in self._waiting:
+            del self._waiting[ticket]
+            ticket.notify()
+        self._proposed[ticket] = None
+        return True
+
+    def blocker_of(self, ticket: Ticket) -> Ticket | None:
+        """Returns a transaction that this one has to wait for: the newest, so that few are woken at once."""
+        for earlier in reversed([*takewhile(lambda other: other is not ticket, self._waiting)]):
+            if ticket.invalidates(earlier):
+                return earlier
+        return next((other for other in reversed(self._proposed) if other.invalidates(ticket)), None)
+
+    def doubt(self, ticket: Ticket) -> None:
+        """Keeps a proposed transaction in the queue until `remove` is called for it."""
+        self.in_doubt.add(ticket)
+        ticket.notify()
+
+    def remove(self, ticket: Ticket) -> None:
+        self._waiting.pop(ticket, None)
+        self._proposed.pop(ticket, None)
+        self.in_doubt.discard(ticket)
+        ticket.moved.set()
