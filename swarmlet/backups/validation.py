@@ -88,19 +88,17 @@ def check_secret_change(view: Tables, name: str, data: bytes | None) -> None:
 
 
 def check_service(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises FailedPrecondition if the swarm could not back the service up, or would expose its secret."""
-    if spec.HasField("backup"):
+    """Raises FailedPrecondition if the swarm could not make new backups, or would newly expose its secret."""
+    before = (view.services.by_name(spec.name) or pb.Service()).spec
+    if spec.HasField("backup") and not before.HasField("backup"):
         repository_of(view)
-    # A service that an earlier version has accepted can still be changed.
-    if _lacks_restore_volume(spec) and not _lacks_restore_volume(
-        (view.services.by_name(spec.name) or pb.Service()).spec
-    ):
+    if _lacks_restore_volume(spec) and not _lacks_restore_volume(before):
         raise FailedPrecondition(
             f"service {spec.name} has no named local volume that its dump could be restored into: keep its "
             'data in one. Or give it only a backup command, and get the dumps with "swarmlet backup export"'
         )
     name = (view.cluster() or pb.Cluster()).spec.backup.secret
-    if name and any(secret.secret_name == name for secret in spec.task_template.container_spec.secrets):
+    if name and _has_secret(spec, name) and not _has_secret(before, name):
         raise _shared_secret_error(name, spec.name)
 
 
@@ -140,6 +138,10 @@ def _refusal(spec: pb.ServiceSpec, policy: pb.BackupPolicy) -> str:
 def _lacks_restore_volume(spec: pb.ServiceSpec) -> bool:
     """Whether the service can load a dump, but writes to no named local volume to load it into."""
     return can_load(spec.backup) and not written_volumes(spec.task_template)
+
+
+def _has_secret(spec: pb.ServiceSpec, name: str) -> bool:
+    return any(secret.secret_name == name for secret in spec.task_template.container_spec.secrets)
 
 
 def _shared_secret_error(secret: str, service: str) -> FailedPrecondition:

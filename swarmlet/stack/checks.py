@@ -7,7 +7,7 @@ applies them again.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from copy import deepcopy
+from datetime import UTC, datetime
 from functools import partial
 
 from swarmlet.admission import CHECKS
@@ -16,23 +16,19 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
-from swarmlet.control.resources.networks import check_new_network, resolve_networks
-from swarmlet.control.resources.revisions import with_present_safeguards
-from swarmlet.control.resources.services import check_supported, updated_spec
-from swarmlet.control.validation.import_guard import inherit_import_guard
-from swarmlet.control.validation.managed_services import restarted_router
+from swarmlet.control.resources.networks import check_new_network
+from swarmlet.control.resources.service_admission import NewData, Request, Scope, admit
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.validation.ports import check_ports
-from swarmlet.control.validation.privileges import check_allowed
-from swarmlet.control.validation.service_settings import check_settings
-from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.https.routes.passwords import read_passwords
-from swarmlet.rules.data.writers import rollback_refusal
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.stack.state import State
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
+
+_ANY_TIME = datetime.fromtimestamp(0, UTC)
+"""A dry run needs only the admitted spec, which has no times."""
 
 
 def check(
@@ -62,8 +58,6 @@ def check(
             continue
         try:
             _check_service(view, spec, current)
-            if current is None:
-                inherit_import_guard(state.cluster, deepcopy(spec))
         except SwarmletError as error:
             problems.append(f"service {spec.name}: {error}")
     keys, taken = _order_by_ports(view, specs, state.services, moving)
@@ -72,11 +66,11 @@ def check(
 
 def refused_users(state: State, specs: Iterable[pb.ServiceSpec]) -> Iterator[str]:
     """Errors for services that only get new secrets or configs, and that may not be updated."""
-    view = Tables()
-    view.clusters.put(state.cluster)
+    view, users = _tables_from(state), {user.spec.name: user for user in state.users}
     for spec in specs:
+        view.services.put(users[spec.name])
         try:
-            check_allowed(view, spec)
+            _admitted(view, users[spec.name], NewData(spec), Scope.SETTINGS)
         except SwarmletError as error:
             yield f"service {spec.name} uses a secret or config of the stack and cannot be updated: {error}"
 
@@ -104,25 +98,13 @@ def refused_secrets(stack: Stack, state: State, specs: Iterable[pb.ServiceSpec])
     return list(dict.fromkeys(problems))
 
 
-def checked_update(
-    state: State, current: pb.Service, requested: pb.ServiceSpec, *, is_rollback: bool = False
-) -> pb.ServiceSpec:
+def checked_update(state: State, current: pb.Service, request: pb.UpdateServiceRequest) -> pb.ServiceSpec:
     """The spec that the update of one service would store. Raises what the cluster would refuse it with."""
-    view = _tables_from(state)
-    if current.spec.endpoint_spec.is_router:
-        return restarted_router(current.spec, None if is_rollback else requested)
-    if is_rollback:
-        if refusal := rollback_refusal(current.spec, requested, view.nodes):
-            raise FailedPrecondition(refusal)
-        spec = with_present_safeguards(requested, current.spec)
-        resolve_networks(view, spec)
-        check_allowed(view, spec)
-    else:
-        _check_service(view, requested, current)
-        spec = updated_spec(view, current, requested, CHECKS)
-    if spec.endpoint_spec != current.spec.endpoint_spec:
-        check_ports(view, spec, CHECKS, service_id=current.id)
-    return spec
+    return _admitted(_tables_from(state), current, request, Scope.SETTINGS | Scope.ENDPOINT)
+
+
+def _admitted(view: Tables, current: pb.Service, request: Request, scope: Scope) -> pb.ServiceSpec:
+    return admit(view, current, request, CHECKS, _ANY_TIME, scope).spec
 
 
 def _tables_from(state: State) -> Tables:
@@ -214,20 +196,15 @@ def _changed_mode(spec: pb.ServiceSpec, current: pb.Service) -> str:
 
 
 def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service | None) -> None:
-    """Checks that the cluster would accept the service. Raises SwarmletError."""
+    """Checks that the cluster would accept the service, but for its ports. Raises SwarmletError."""
     if current is not None:
-        spec = updated_spec(view, current, requested, CHECKS)
+        spec = _admitted(view, current, pb.UpdateServiceRequest(spec=requested), Scope.SETTINGS)
         if spec == current.spec:
             return
     elif view.services.by_name(requested.name) is not None:
         raise FailedPrecondition("name conflicts with an existing service that does not belong to this stack")
     else:
-        spec = deepcopy(requested)
-        fill_defaults(spec)
-        check_settings(spec)
-        resolve_networks(view, spec)
-    check_allowed(view, spec)
-    check_supported(view, spec, CHECKS)
+        spec = _admitted(view, pb.Service(), pb.CreateServiceRequest(spec=requested), Scope.SETTINGS)
     if (size := spec.ByteSize()) > TRANSACTION_BYTES_MAX:
         raise FailedPrecondition(f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}")
 
@@ -248,7 +225,7 @@ def _order_by_ports(
             current = existing.get(spec.name) or pb.Service(id=key)
             if current.spec.endpoint_spec != spec.endpoint_spec:
                 try:
-                    check_ports(view, spec, CHECKS, service_id=current.id, moving=moving)
+                    check_ports(view, spec, CHECKS, current, moving=moving)
                 except SwarmletError as error:
                     refused[key] = f"service {spec.name}: {error}"
                     continue

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, TooOld
+from swarmlet.api.errors import TooOld
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.updatestate import is_rolling_back
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.control.changes.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
+from swarmlet.control.resources.service_admission import ROLLBACK_PREVIOUS
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.rules.services.updates import stays_paused
 from swarmlet.rules.tasks.task_changes import TaskChanges, add_gates, task_changes
@@ -99,24 +100,24 @@ async def preview_update(cluster: Cluster, current: pb.Service, requested: pb.Se
     Raises SwarmletError, also for what the update would be refused with.
     """
     state = await read_service_state(cluster, current, requested)
-    return await _preview_single(cluster, _Target(current, checked_update(state, current, requested)), state)
+    spec = checked_update(state, current, pb.UpdateServiceRequest(spec=requested))
+    return await _preview_single(cluster, _Target(current, spec), state)
 
 
 async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
     """Returns what a rollback would change. Raises SwarmletError."""
     if is_rolling_back(current):
         return await preview_update(cluster, current, current.spec)
-    if not current.HasField("previous_spec"):
-        raise FailedPrecondition(f"service {current.id} does not have a previous spec")
     state = await read_service_state(cluster, current, current.previous_spec)
-    previous, present = deepcopy(current.previous_spec), {network.id for network in state.networks.values()}
-    gone = [attachment for attachment in previous.task_template.networks if attachment.target not in present]
+    service, present = deepcopy(current), {network.id for network in state.networks.values()}
+    attachments = service.previous_spec.task_template.networks
+    gone = [attachment for attachment in attachments if attachment.target not in present]
     if gone and state.cluster.feature_level >= DEPLOYMENTS_LEVEL:
         # A network that has the name now takes its place.
         names = network_names((await cluster("list_revisions", reference=current.id)).revisions)
         for attachment in gone:
             attachment.target = names.get(attachment.target, attachment.target)
-    spec = checked_update(state, current, previous, is_rollback=True)
+    spec = checked_update(state, service, pb.UpdateServiceRequest(rollback=ROLLBACK_PREVIOUS))
     return await _preview_single(cluster, _Target(current, spec, is_rollback=True), state)
 
 

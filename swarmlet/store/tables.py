@@ -297,6 +297,7 @@ class Tables:
                 "config": lambda s: _config_ids_of(s.spec),
                 "reference": stored_references,
                 "virtual_ip": lambda s: [(vip.network_id, vip.addr) for vip in s.endpoint.virtual_ips],
+                "port": _ports_of_service,
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
                 "budget_group": lambda s: [group] if (group := budget_group(s.spec)) else [],
                 "key": lambda s: [(s.dependencies.stack, s.dependencies.key)] if s.dependencies.key else [],
@@ -533,6 +534,12 @@ def _addresses_of_node(node: pb.Node) -> list[tuple[str, str]]:
     """Returns the (network id, address) pairs of the node's ingress attachment and standalone containers."""
     own = [(node.ingress.network.id, address) for address in node.ingress.addresses]
     return own + networks.standalone_addresses(node)
+
+
+def _ports_of_service(service: pb.Service) -> set[tuple[int, int]]:
+    """Returns the protocol and number of each published port that the service requests or has."""
+    ports = (*service.spec.endpoint_spec.ports, *service.endpoint.ports)
+    return {(port.protocol, port.published_port) for port in ports if port.published_port}
 
 
 def _version_names(value: pb.Secret | pb.Config) -> list[str]:

@@ -26,7 +26,7 @@ from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.references import find_named, find_node, find_slot
 from swarmlet.control.resources.networks import resolve_networks
 from swarmlet.control.resources.revisions import stored_login
-from swarmlet.control.resources.services import check_references
+from swarmlet.control.resources.service_admission import check_references
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
@@ -253,7 +253,7 @@ def _with_spec(view: Tables, requested: pb.ServiceSpec, checks: AdmissionChecks)
     fill_defaults(spec)
     validate_service_spec(spec, checks)
     resolve_networks(view, spec)
-    check_references(view, spec, checks)
+    check_references(view, spec, checks, pb.ServiceSpec())
     check_allowed(view, spec)
     require_features(spec, view.feature_level)
     current = view.services.by_name(spec.name)

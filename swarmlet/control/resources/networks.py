@@ -92,11 +92,11 @@ class Networks(ControlBase):
         return pb.ReserveNamesResponse(index=await self._commit(request.operation_id, reserve))
 
 
-def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:
+def resolve_networks(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None = None) -> None:
     """Replaces the network names in the spec by ids, in place.
 
     Raises NotFound, InvalidArgument for the ingress network and for one that is named
-    twice, FailedPrecondition for published ports while there is no ingress network.
+    twice, FailedPrecondition for published ports without an ingress network, unless `before` has such.
     """
     if len(spec.task_template.networks) > NETWORKS_PER_SERVICE_MAX:
         raise InvalidArgument(f"a service can be on at most {NETWORKS_PER_SERVICE_MAX} networks")
@@ -114,7 +114,7 @@ def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:
     cluster = view.cluster()
     if cluster is None or not cluster.ingress_removed or not networks.needs_ingress(spec.endpoint_spec):
         return
-    if view.ingress_network() is None:
+    if view.ingress_network() is None and not (before and networks.needs_ingress(before.endpoint_spec)):
         raise FailedPrecondition(
             "service needs ingress network, but no ingress network is present: make one with "
             '"swarmlet network create --ingress --driver overlay ingress"'

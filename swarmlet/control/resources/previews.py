@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.resources.revisions import stored_login
-from swarmlet.control.resources.services import Services, check_references
+from swarmlet.control.resources.service_admission import PlannedSpec, Scope, admit
+from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.volume_warnings import sharing_warnings
-from swarmlet.control.resources.volumes import check_volumes_stay
-from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
+from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.rules.commands.losses import describe_loss
-from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.store.tables import Tables
 
 PlacementTrial = Callable[
@@ -55,11 +52,8 @@ class Previews(Services):
                 stored = stored_login(self.store.view, current, container.image)
                 container.pull_auth = container.pull_auth or stored
                 preview.has_new_credentials = not hmac.compare_digest(container.pull_auth, stored)
-                check_volumes_stay(self.store.view, current, spec)
-            is_known = current is not None and spec in (current.spec, current.previous_spec)
-            if not is_known and not spec.endpoint_spec.is_router:
-                validate_service_spec(spec, self.checks)
-            check_references(self.store.view, _with_stored_references(self.store.view, spec), self.checks)
+            planned = PlannedSpec(spec)
+            admit(self.store.view, current or pb.Service(), planned, self.checks, self.now(), Scope.DATA)
             before = None if current is None else current.spec
             warnings = [
                 *(describe_loss(loss) for loss in lost if loss.service == spec.name),
@@ -73,26 +67,3 @@ class Previews(Services):
             preview.is_tried = preview.name in unplaced
             preview.unplaced.extend(unplaced.get(preview.name, ()))
         return response
-
-
-def _with_stored_references(view: Tables, spec: pb.ServiceSpec) -> pb.ServiceSpec:
-    """Returns a copy of the spec without the secrets and configs that a deployment has yet to store.
-
-    Routes are left out too if their passwords may be among those secrets. The client checks all of these.
-    """
-    copy = deepcopy(spec)
-    container, stack = copy.task_template.container_spec, spec.labels.get(STACK_LABEL)
-    for secret in [
-        reference for reference in container.secrets if reference.secret_id in ("", reference.secret_name)
-    ]:
-        container.secrets.remove(secret)
-    for config in [
-        reference for reference in container.configs if reference.config_id in ("", reference.config_name)
-    ]:
-        container.configs.remove(config)
-    passwords = map(view.secrets.by_name, password_secrets(spec))
-    if stack and any(
-        password is None or password.spec.labels.get(STACK_LABEL) == stack for password in passwords
-    ):
-        copy.endpoint_spec.ClearField("routes")
-    return copy

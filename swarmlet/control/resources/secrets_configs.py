@@ -21,6 +21,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_named
+from swarmlet.control.resources.service_admission import NewData, Scope, admit
 from swarmlet.control.resources.services import store_changed
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.secret_config_spec import (
@@ -29,13 +30,11 @@ from swarmlet.control.validation.secret_config_spec import (
     validate_payload_spec,
     validate_templating,
 )
-from swarmlet.rules.services import updates
 from swarmlet.rules.services.in_use import REMOVED, is_removed
 from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.store.in_use import is_in_use
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
-from swarmlet.store.updates import after_event
 from swarmlet.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -244,9 +243,11 @@ def _change(
                     variable_value(reference, latest.spec.data)
             if _is_deferred(transaction.view, service, request):
                 continue
-            event = updates.SpecSubmitted(_with_latest(service, table.kind, earlier, latest.id))
+            new_data = NewData(_with_latest(service, table.kind, earlier, latest.id))
             try:
-                store_changed(transaction, after_event(transaction.view, service, event, now))
+                # The new version is not in the tables yet, and was checked above.
+                changed = admit(transaction.view, service, new_data, checks, now, ~Scope.DATA)
+                store_changed(transaction, changed)
             except FailedPrecondition as error:
                 raise FailedPrecondition(
                     f"service {service.spec.name} uses the {table.kind} and cannot be updated: {error}"

@@ -84,21 +84,18 @@ def saved_import_guard(cluster: pb.Cluster, name: str) -> pb.ServiceSpec | None:
     return saved
 
 
-def inherit_import_guard(cluster: pb.Cluster, new: pb.ServiceSpec) -> bool:
+def inherit_import_guard(cluster: pb.Cluster, new: pb.ServiceSpec) -> None:
     """Gives a new service the guard of a removed namesake, if any. Raises as `check_import_guard`."""
-    if _REMOVED_LABEL + new.name not in cluster.spec.labels:
-        return False
-    if (saved := saved_import_guard(cluster, new.name)) is not None:
+    if _REMOVED_LABEL + new.name in cluster.spec.labels and (saved := saved_import_guard(cluster, new.name)):
         check_import_guard(saved, new, is_removed=True)
         keep_import_guard(saved, new)
-    return True
 
 
-def restore_import_guard(transaction: Transaction, new: pb.ServiceSpec) -> None:
-    """Gives a new service the saved guard of a removed service of that name, and deletes the saved one."""
-    if (cluster := transaction.view.cluster()) is not None and inherit_import_guard(cluster, new):
+def forget_import_guard(transaction: Transaction, name: str) -> None:
+    """Deletes the saved guard of a removed service, once a new one of that name has inherited it."""
+    if (cluster := transaction.view.cluster()) is not None and _REMOVED_LABEL + name in cluster.spec.labels:
         with transaction.edit(cluster) as changed:
-            del changed.spec.labels[_REMOVED_LABEL + new.name]
+            del changed.spec.labels[_REMOVED_LABEL + name]
 
 
 def keep_import_guard(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:

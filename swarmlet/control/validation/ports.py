@@ -23,30 +23,33 @@ def check_ports(
     view: Tables,
     spec: pb.ServiceSpec,
     checks: AdmissionChecks,
+    current: pb.Service,
     *,
-    service_id: str,
     moving: Collection[str] = (),
 ) -> None:
-    """Raises a SwarmletError if another service or the swarm uses one of the spec's ports or routes."""
+    """Raises a SwarmletError if another service or the swarm uses a port or route that the service gains."""
     for check in checks.service_endpoint:
         check(view, spec, moving)
-    routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
-    if routed:
-        _check_own_ports(view, routed - _accepted_earlier(view.services.get(service_id)))
+    _check_own_ports(view, _gained(spec, current, pb.PUBLISH_MODE_INGRESS) - _accepted_earlier(current))
     # The router comes and goes with the routes, whose own check keeps its ports free.
     others = (
-        other for other in view.services if other.id != service_id and not other.spec.endpoint_spec.is_router
+        other for other in port_rivals(view, spec, current.id) if not other.spec.endpoint_spec.is_router
     )
-    if conflict := port_conflict(spec, others):
+    if conflict := port_conflict(spec, current, others):
         raise InvalidArgument(conflict)
 
 
-def port_conflict(spec: pb.ServiceSpec, others: Iterable[pb.Service]) -> str:
-    """Says which of the spec's published ports one of the other services has; empty if all are free."""
-    routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
-    on_host = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_HOST)
-    if not routed and not on_host:
-        return ""
+def port_rivals(view: Tables, spec: pb.ServiceSpec, service_id: str) -> list[pb.Service]:
+    """Returns the other services that have or request the number of one of the spec's published ports."""
+    keys = ((port.protocol, port.published_port) for port in spec.endpoint_spec.ports)
+    rivals = {other.id: other for key in keys for other in view.services.find("port", key)}
+    return [other for other in rivals.values() if other.id != service_id]
+
+
+def port_conflict(spec: pb.ServiceSpec, current: pb.Service, others: Iterable[pb.Service]) -> str:
+    """Says which port that the service gains with `spec` one of the others has; empty if all are free."""
+    routed = _gained(spec, current, pb.PUBLISH_MODE_INGRESS)
+    on_host = _gained(spec, current, pb.PUBLISH_MODE_HOST)
     for holder in others:
         for port in (*holder.spec.endpoint_spec.ports, *_chosen_ports(holder)):
             key = (port.protocol, port.published_port)
@@ -60,11 +63,16 @@ def port_conflict(spec: pb.ServiceSpec, others: Iterable[pb.Service]) -> str:
     return ""
 
 
-def _accepted_earlier(service: pb.Service | None) -> set[_Port]:
-    """The managers' alternate port, if the service has or had it: version 0.1 allowed that."""
-    specs = () if service is None else (service.spec, service.previous_spec)
-    ports = [port for spec in specs for port in spec.endpoint_spec.ports]
-    return _ports(ports, pb.PUBLISH_MODE_INGRESS) & {(pb.PORT_PROTOCOL_TCP, ALTERNATE_PORT)}
+def _gained(spec: pb.ServiceSpec, current: pb.Service, mode: pb.PublishMode.ValueType) -> set[_Port]:
+    """Returns the spec's ports in that mode which the service does not publish yet."""
+    present = (*current.spec.endpoint_spec.ports, *_chosen_ports(current))
+    return _ports(spec.endpoint_spec.ports, mode) - _ports(present, mode)
+
+
+def _accepted_earlier(service: pb.Service) -> set[_Port]:
+    """The managers' alternate port, if the service's previous spec has it: version 0.1 allowed that."""
+    ports = _ports(service.previous_spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
+    return ports & {(pb.PORT_PROTOCOL_TCP, ALTERNATE_PORT)}
 
 
 def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
@@ -77,12 +85,14 @@ def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
 
 def _check_own_ports(view: Tables, routed: set[_Port]) -> None:
     """Refuses ports of managers and overlays: a routed port is taken from all programs of every host."""
-    overlays = {vxlan_port(network) for network in view.networks if vxlan_id(network)}
-    overlays |= {cluster.data_path_port or VXLAN_PORT for cluster in view.clusters}
-    for own in overlays | {ENCRYPTED_DATA_PATH_PORT}:
-        if (pb.PORT_PROTOCOL_UDP, own) in routed:
-            raise InvalidArgument(f"port '{own}' is already in use by the cluster's overlay networks")
-    if not any(protocol == pb.PORT_PROTOCOL_TCP for protocol, _ in routed):
+    protocols = {protocol for protocol, _ in routed}
+    if pb.PORT_PROTOCOL_UDP in protocols:
+        overlays = {vxlan_port(network) for network in view.networks if vxlan_id(network)}
+        overlays |= {cluster.data_path_port or VXLAN_PORT for cluster in view.clusters}
+        for port in overlays | {ENCRYPTED_DATA_PATH_PORT}:
+            if (pb.PORT_PROTOCOL_UDP, port) in routed:
+                raise InvalidArgument(f"port '{port}' is already in use by the cluster's overlay networks")
+    if pb.PORT_PROTOCOL_TCP not in protocols:
         return
     for node in view.nodes.find("manager", True):
         _, cluster_port = split_address(node.manager_status.addr)

@@ -50,8 +50,9 @@ def check_options(view: Tables, spec: pb.ServiceSpec) -> None:
 
 
 def check_passwords(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument if the password secret of a route is missing or malformed."""
-    names = password_secrets(spec)
+    """Raises InvalidArgument if a password secret that the routes gain is missing or malformed."""
+    accepted = password_secrets((view.services.by_name(spec.name) or pb.Service()).spec)
+    names = [name for name in password_secrets(spec) if name not in accepted]
     for name in names:
         secret = view.secrets.by_name(name)
         if secret is None:

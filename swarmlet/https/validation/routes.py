@@ -54,8 +54,9 @@ def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = (
     if spec.endpoint_spec.is_router or (current is None and spec.name == ROUTER_NAME):
         raise InvalidArgument(f"the swarm makes {ROUTER_NAME} itself, with the first route")
     routed = [service for service in view.services.find("routed", True) if service.spec.name != spec.name]
+    before = pb.ServiceSpec() if current is None else current.spec
     if not spec.endpoint_spec.routes:
-        if routed and (port := _router_port(view, spec)):
+        if routed and (port := _router_port(view, spec, before)):
             raise InvalidArgument(
                 f"port '{port}' is already in use by the routes of service '{routed[0].spec.name}': "
                 "give this service a route instead, or publish another port"
@@ -75,16 +76,18 @@ def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = (
         network = view.networks.get(attachment.target) or view.networks.by_name(attachment.target)
         if network is not None and networks.driver_of(network.spec) in ("host", "null"):
             raise InvalidArgument(f"routes cannot reach tasks on the network {network.spec.name}")
-    _check_router_can_run(view, spec)
+    _check_router_can_run(view, spec, before)
 
 
-def _check_router_can_run(view: Tables, spec: pb.ServiceSpec) -> None:
+def _check_router_can_run(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec) -> None:
     """Raises a SwarmletError if a service has the router's name or publishes one of its ports."""
     if view.services.by_name(ROUTER_NAME) is not None and router_service(view) is None:
         raise FailedPrecondition(
             f"routes need the service name {ROUTER_NAME}: remove the service that has it"
         )
-    for other in (spec, *(service.spec for service in view.services if service.spec.name != spec.name)):
+    # Others' ports are in the way only of a service's first route.
+    services = () if before.endpoint_spec.routes else view.services
+    for other in (spec, *(service.spec for service in services if service.spec.name != spec.name)):
         if not other.endpoint_spec.is_router and (port := _router_port(view, other)):
             raise InvalidArgument(
                 f"routes need port '{port}', which is already in use by service '{other.name}': "
@@ -92,8 +95,8 @@ def _check_router_can_run(view: Tables, spec: pb.ServiceSpec) -> None:
             )
 
 
-def _router_port(view: Tables, spec: pb.ServiceSpec) -> int:
-    """A port of the router that the spec publishes; 0: none.
+def _router_port(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None = None) -> int:
+    """A port of the router that the spec publishes, and `before` does not; 0: none.
 
     Ports in host mode count only while the router is on all nodes; else the scheduler keeps them apart.
     """
@@ -101,6 +104,6 @@ def _router_port(view: Tables, spec: pb.ServiceSpec) -> int:
     for port in spec.endpoint_spec.ports:
         is_elsewhere = has_constraints and port.publish_mode == pb.PUBLISH_MODE_HOST
         is_same = port.protocol == pb.PORT_PROTOCOL_TCP and port.published_port in ENTRY_POINTS.values()
-        if is_same and not is_elsewhere:
+        if is_same and not is_elsewhere and (before is None or port not in before.endpoint_spec.ports):
             return port.published_port
     return 0

@@ -21,7 +21,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_desired_up, is_terminal, needs_no_service
 from swarmlet.manager.allocator import AllocationError, address_blocks, addresses, leases, lost_tasks
-from swarmlet.manager.allocator.ports import assigned_ports, has_ports
+from swarmlet.manager.allocator.ports import assigned_ports, competitors, has_ports
 from swarmlet.manager.allocator.requirements import (
     check_networks,
     check_virtual_ips,
@@ -194,7 +194,7 @@ def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
     if is_allocated(view, service):
         return _plan_tasks(view, waiting, now)
     try:
-        assigned_ports(service, [other for other in view.services if other.id != service.id])
+        assigned_ports(service, competitors(view, service))
         check_virtual_ips(view, service)
     except AllocationError as failure:
         earlier = [task for task in waiting if is_allocated_for(view, service, task)]
@@ -349,7 +349,7 @@ def _allocate_service(tx: Transaction, service_id: str) -> None:
     if service is None or is_allocated(tx.view, service):
         return
     # With the ports that this transaction has just given to other services.
-    current = (tx.get(pb.Service, other.id) for other in tx.view.services if other.id != service_id)
+    current = (tx.get(pb.Service, other.id) for other in competitors(tx.view, service))
     others = [other for other in current if other is not None]
     # If that has become impossible, the service is planned again, and its tasks say why.
     with suppress(AllocationError), tx.edit(service) as changed:

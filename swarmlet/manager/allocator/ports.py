@@ -12,8 +12,10 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from swarmlet.api import pb
+from swarmlet.control.validation.ports import port_rivals
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.rules.services.port_targets import mesh_ports
+from swarmlet.store.tables import Tables
 
 DYNAMIC_PORTS = range(30000, 32768)
 
@@ -24,6 +26,13 @@ _Port = tuple[int, int]
 def has_ports(service: pb.Service, spec: pb.EndpointSpec) -> bool:
     """Whether the service's ports are allocated for this endpoint spec."""
     return service.endpoint.spec == spec and len(service.endpoint.ports) == len(spec.ports)
+
+
+def competitors(view: Tables, service: pb.Service) -> list[pb.Service]:
+    """Returns the other services on which this one's ports depend: all, if it leaves a number open."""
+    if all(port.published_port for port in service.spec.endpoint_spec.ports):
+        return port_rivals(view, service.spec, service.id)
+    return [other for other in view.services if other.id != service.id]
 
 
 def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.PortConfig]:

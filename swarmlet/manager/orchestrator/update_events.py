@@ -58,7 +58,7 @@ def _plan_rollback(view: Tables, service: pb.Service, failure: updates.TaskFaile
         if not any(other.spec.endpoint_spec.routes for other in others):
             # The router goes with the last route, and frees its ports.
             others = [other for other in others if not other.spec.endpoint_spec.is_router]
-        obstacle = port_conflict(spec, others)
+        obstacle = port_conflict(spec, service, others)
     if obstacle:
         return updates.Rollback(spec, obstacle)
     opened = opened_paths(view, pb.PreviewLossesRequest(specs=[spec]))

@@ -274,7 +274,7 @@ async def test_a_service_of_an_earlier_release_keeps_the_alternate_port_of_the_m
     view = make_store(manager, service).view
     service.spec.endpoint_spec.ports.add(published_port=8080, target_port=80)
 
-    check_ports(view, service.spec, CHECKS, service_id="s1")
+    check_ports(view, service.spec, CHECKS, view.services.get("s1"))
 
 
 # ---- what a service refers to
