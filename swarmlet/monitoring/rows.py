@@ -28,6 +28,7 @@ from swarmlet.rules.nodes.departure import down_cause, is_silent
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.services.callers import names_at
 from swarmlet.rules.services.in_use import references
+from swarmlet.rules.services.port_targets import mesh_ports
 from swarmlet.rules.services.readiness import PORTS_MAX, SLOW_SECONDS, published_ports, stall_seconds
 from swarmlet.rules.tasks.closed_ports import describe_closed
 from swarmlet.store.volumes import ignores_claims
@@ -176,6 +177,7 @@ def service_row(service: pb.Service) -> Row:
             }
             for port in (service.endpoint.ports or spec.endpoint_spec.ports)
         ],
+        "awaitedPorts": _awaited_ports(service),
         "usedPorts": _used_ports(service),
         "routes": [
             {"name": route_name(route), "port": route.target_port, "options": option_texts(route)}
@@ -205,6 +207,15 @@ def service_row(service: pb.Service) -> Row:
         "needsBackup": sorted(data_volumes(service)),
         "backup": _backup_status_row(service) if spec.HasField("backup") else None,
     }
+
+
+def _awaited_ports(service: pb.Service) -> list[str]:
+    """Returns the ingress ports that the spec asks for and the service has not got, such as 80/tcp."""
+    requested, assigned = (
+        {f"{port.published_port}/{word_of(pb.PortProtocol, port.protocol)}" for port in mesh_ports(ports)}
+        for ports in (service.spec.endpoint_spec.ports, service.endpoint.ports)
+    )
+    return sorted(requested - assigned)
 
 
 def _references(spec: pb.ServiceSpec) -> set[tuple[str, str]]:

@@ -37,6 +37,7 @@ from swarmlet.monitoring.problems.memory import (
     limits_notes,
     memory_problem,
 )
+from swarmlet.monitoring.problems.taken_ports import with_taken_port
 from swarmlet.monitoring.problems.unserved_ports import port_activity, unserved_ports, with_unserved_ports
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
 from swarmlet.monitoring.problems.work import WorkProblems
@@ -297,6 +298,7 @@ class ViewModel:
             found = with_unserved_ports(found, service, unserved, now)
         else:
             found = job_problem(service, health, slots, now)
+        found = with_taken_port(found, service, health, self._rows["service"].values())
         before = self._service_problems.pop(service_id, None)
         if found is not None:
             since = found.since

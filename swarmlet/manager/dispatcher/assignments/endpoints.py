@@ -85,8 +85,8 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
 
 
 def ingress_ports(service: pb.Service) -> Sequence[pb.PortConfig]:
-    """The ports that every node listens on, once they have a number."""
-    return mesh_ports(service.endpoint.ports or service.spec.endpoint_spec.ports)
+    """The ports that every node listens on: those that the allocator has given to this service alone."""
+    return mesh_ports(service.endpoint.ports)
 
 
 def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb.PortConfig]:
