@@ -187,6 +187,40 @@ class InterleavingProposer(LocalProposer):
             return self.apply(data)
 
 
+class HeldProposer(LocalProposer):
+    """Keeps proposals in `held` until the test commits them. As in Raft, they outlive their callers."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store)
+        self.held: list[tuple[bytes, asyncio.Future[object]]] = []
+
+    async def propose(self, data: bytes) -> object:
+        self.held.append((data, outcome := asyncio.get_running_loop().create_future()))
+        return await outcome
+
+    async def until_idle(self) -> None:
+        """Lets the other tasks run until they wait for a commit."""
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+    async def commit(self) -> int:
+        """Applies what was proposed so far, as one sync does, and returns the number of entries."""
+        await self.until_idle()
+        held, self.held = self.held, []
+        for data, outcome in held:
+            result = self.apply(data)
+            if not outcome.done():
+                outcome.set_result(result)
+        return len(held)
+
+    async def commit_all(self) -> list[int]:
+        """Commits until nothing more is proposed, and returns the number of entries of each sync."""
+        counts = []
+        while count := await self.commit():
+            counts.append(count)
+        return counts
+
+
 class AtOnce(TimeSlicer):
     """A time slicer that computes immediately, without yielding to the event loop."""
 

@@ -1,7 +1,8 @@
 """Runs two or three commands at once, and looks for a serial order with the same results.
 
 The oracle is the product itself, in a new cluster from the same seed, with one command at a time. So the
-search knows no rule of the product, and also covers those that are added later.
+search knows no rule of the product, and also covers those that are added later. Between two commands of a
+serial order, the controllers either finish their work or do nothing.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import asyncio
 import random
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from itertools import combinations, permutations
 from typing import Any, NamedTuple
 from unittest import mock
@@ -18,6 +20,7 @@ from unittest import mock
 from google.protobuf.text_format import MessageToString
 
 from swarmlet.api.errors import SwarmletError, Unavailable, UnknownOutcome
+from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from tests.sim.harness.data_histories.repository import Repository
 from tests.sim.harness.runs.clusterruns import exceptions_are_violations
@@ -37,6 +40,10 @@ SETTLE_SECONDS = 30.0
 FAULT_SECONDS = 3.0
 TIMEOUT_SECONDS = 30.0
 DONE = "done"
+
+
+Order = Sequence[Sequence[str]]
+"""Commands, in groups. The controllers work only after each group."""
 
 
 class Results(NamedTuple):
@@ -72,7 +79,7 @@ def play_transactions(schedule: Schedule) -> list[str]:
     concurrent = run_story(lambda: _run_at_once(schedule, violations))
     differences = []
     for order in _serial_orders(schedule, concurrent):
-        serial = run_story(lambda order=order: _run_in_turn(schedule, order, violations))
+        serial = run_story(partial(_run_in_turn, schedule, order, violations))
         differences.append([*_differences(concurrent, serial)])
         if not differences[-1]:
             return violations
@@ -81,14 +88,26 @@ def play_transactions(schedule: Schedule) -> list[str]:
     return [f"no serial order has these results [{statuses}]. In the closest, [{closest}]", *violations]
 
 
-def _serial_orders(schedule: Schedule, concurrent: Results) -> Iterator[Sequence[str]]:
-    """Yields every order, that of the responses first. A command without one may not have run."""
-    unanswered = [
-        step.args["name"] for step in schedule.wishes if step.args["name"] not in concurrent.statuses
+def _serial_orders(schedule: Schedule, concurrent: Results) -> list[Order]:
+    """Returns every order, the likeliest first. A command without a response may not have run."""
+    names = (step.args["name"] for step in schedule.wishes)
+    unanswered = [name for name in names if name not in concurrent.statuses]
+    orders = [
+        order
+        for count in range(len(unanswered), -1, -1)
+        for included in combinations(unanswered, count)
+        for sequence in permutations([*included, *concurrent.statuses])
+        for order in _groupings(sequence)
     ]
-    for count in range(len(unanswered), -1, -1):
-        for included in combinations(unanswered, count):
-            yield from permutations([*included, *concurrent.statuses])
+    return sorted(orders, key=lambda order: sum(len(group) - 1 for group in order))
+
+
+def _groupings(names: Sequence[str]) -> Iterator[Order]:
+    """Yields every way to cut the sequence into groups."""
+    if not names:
+        yield []
+    for size in range(1, len(names) + 1):
+        yield from ([names[:size], *rest] for rest in _groupings(names[size:]))
 
 
 def _differences(concurrent: Results, serial: Results) -> Iterator[str]:
@@ -124,10 +143,12 @@ async def _run_at_once(schedule: Schedule, violations: list[str]) -> Results:
         return clients.results()
 
 
-async def _run_in_turn(schedule: Schedule, order: Sequence[str], violations: list[str]) -> Results:
+async def _run_in_turn(schedule: Schedule, order: Order, violations: list[str]) -> Results:
     async with _prepared(schedule, violations) as clients:
-        for name in order:
-            await clients.perform(name, clients.world.leader().address)
+        for group in order:
+            with clients.without_controllers():
+                for name in group:
+                    await clients.perform(name, clients.world.leader().address)
             await clients.settle()
         return clients.results()
 
@@ -197,6 +218,20 @@ class _Clients:
         await run_in(
             process, lambda: call(network, process, via, lambda: handle, request, timeout=timeout_seconds)
         )
+
+    @contextmanager
+    def without_controllers(self) -> Iterator[None]:
+        """Holds the controllers' changes back until the block ends."""
+        batch, is_held = Store.batch, True
+
+        async def held_batch(store: Store, units: Any) -> int:
+            while is_held:  # noqa: ASYNC110 (each manager has a loop of its own)
+                await asyncio.sleep(QUIET_SECONDS / 10)
+            return await batch(store, units)
+
+        with mock.patch.object(Store, "batch", held_batch):
+            yield
+        is_held = False
 
     async def settle(self) -> None:
         """Waits until there is a leader whose controllers have nothing more to do."""

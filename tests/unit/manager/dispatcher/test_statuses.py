@@ -17,7 +17,7 @@ from swarmlet.manager.dispatcher.statuses import REPORTS_AT_A_TIME, Descriptions
 from swarmlet.store.store import Transaction
 from swarmlet.store.time_slicer import SHARED_SECONDS
 from swarmlet.util.task_set import cancel
-from tests.builders import NOW, LocalProposer, a_node, a_service, a_task, make_store
+from tests.builders import NOW, HeldProposer, LocalProposer, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import FakeAgent, leading
 from tests.unit.manager.dispatcher.statuses import status_after
 
@@ -96,17 +96,15 @@ async def test_a_description_from_a_closed_session_does_not_replace_a_newer_one(
         with transaction.edit(transaction.view.nodes.get(node.id) or node) as changed:
             changed.description.hostname = "present"
 
-    class MeanwhileBack(LocalProposer):
-        async def propose(self, data: bytes) -> object:
-            if not session.closed.is_set():
-                session.closed.set()
-                await store.update(come_back)
-            return await super().propose(data)
-
-    store.attach(MeanwhileBack(store))
+    store.attach(proposer := HeldProposer(store))
     descriptions = Descriptions(store)
-
+    returning = asyncio.create_task(store.update(come_back))
     descriptions.take(session, pb.NodeDescription(hostname="old"))
+    await proposer.until_idle()
+
+    session.closed.set()
+    await proposer.commit_all()
+    await returning
     await asyncio.gather(*descriptions._storing.tasks)
 
     assert store.view.hostname(node.id) == "present"

@@ -56,9 +56,9 @@ async def test_a_stop_that_was_counted_against_a_stale_budget_conflicts():
     second(late)
     await store.update(first)
 
-    with pytest.raises(Conflict):
-        await store._commit(late, "")
+    refusal = store.apply(store.applied_index + 1, pb.Transaction(changes=late.changes).SerializeToString())
 
+    assert isinstance(refusal, Conflict)
     assert count_running(store) == 2
 
 
