@@ -17,9 +17,7 @@ Nothing here is replicated. A new leader has applied all earlier entries before 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from itertools import takewhile
+from collections.abc import Sequence
 
 from swarmlet.api import pb
 from swarmlet.store.history import ReadKey
@@ -33,11 +31,10 @@ class Ticket:
         self.is_batch = is_batch
         self.reads: set[ReadKey] = set()
         """Of all runs, so that each wait protects more of what the next run reads."""
-        self.moved = asyncio.Event()
-        """Set when the transaction is proposed, gets in doubt, or leaves the queue."""
         self._view = view
         self._changes: Sequence[pb.StoreChange] = ()
         self._writes: set[ReadKey] | None = None
+        self._moved: asyncio.Event | None = None
 
     def set_changes(self, changes: Sequence[pb.StoreChange]) -> None:
         self._changes, self._writes = changes, None
@@ -52,29 +49,24 @@ class Ticket:
             self._writes = {key for value in values for key in self._view.table_for(value).read_keys(value)}
         return not self._writes.isdisjoint(reader.reads)
 
+    async def moved(self) -> None:
+        """Waits until the transaction is proposed, gets in doubt, or leaves the queue."""
+        self._moved = self._moved or asyncio.Event()
+        await self._moved.wait()
+
     def notify(self) -> None:
-        moved, self.moved = self.moved, asyncio.Event()
-        moved.set()
+        if self._moved is not None:
+            self._moved.set()
+            self._moved = None
 
 
 class TransactionQueue:
-    def __init__(self, view: Tables) -> None:
-        self._view = view
+    def __init__(self) -> None:
         # Ordered sets, oldest first.
         self._waiting: dict[Ticket, None] = {}
         self._proposed: dict[Ticket, None] = {}
         self.in_doubt: set[Ticket] = set()
         """Proposed transactions whose callers have left without an outcome. They may still be applied."""
-
-    @contextmanager
-    def ticket(self, *, is_batch: bool) -> Iterator[Ticket]:
-        """Yields a new ticket, which leaves the queue when the block ends, unless it is in doubt."""
-        ticket = Ticket(self._view, is_batch=is_batch)
-        try:
-            yield ticket
-        finally:
-            if ticket not in self.in_doubt:
-                self.remove(ticket)
 
     def try_propose(self, ticket: Ticket, changes: Sequence[pb.StoreChange]) -> bool:
         """Counts the changes as proposed and returns True, or else queues the ticket as waiting."""
@@ -90,10 +82,15 @@ class TransactionQueue:
 
     def blocker_of(self, ticket: Ticket) -> Ticket | None:
         """Returns a transaction that this one has to wait for: the newest, so that few are woken at once."""
-        for earlier in reversed([*takewhile(lambda other: other is not ticket, self._waiting)]):
-            if ticket.invalidates(earlier):
-                return earlier
-        return next((other for other in reversed(self._proposed) if other.invalidates(ticket)), None)
+        is_earlier = ticket not in self._waiting
+        for waiting in reversed(self._waiting):
+            if is_earlier and ticket.invalidates(waiting):
+                return waiting
+            is_earlier = is_earlier or waiting is ticket
+        for proposed in reversed(self._proposed):
+            if proposed.invalidates(ticket):
+                return proposed
+        return None
 
     def doubt(self, ticket: Ticket) -> None:
         """Keeps a proposed transaction in the queue until `remove` is called for it."""
@@ -104,4 +101,4 @@ class TransactionQueue:
         self._waiting.pop(ticket, None)
         self._proposed.pop(ticket, None)
         self.in_doubt.discard(ticket)
-        ticket.moved.set()
+        ticket.notify()

@@ -91,7 +91,7 @@ class Store:
         self._feature_level = feature_level
         self.view = Tables()
         """The state as it is now; do not hold a result across an await."""
-        self._queue = TransactionQueue(self.view)
+        self._queue = TransactionQueue()
         self._operations: dict[str, int] = {}
         self._listeners: dict[Listener, None] = {}
         self._proposer: Proposer | None = None
@@ -222,8 +222,9 @@ class Store:
 
         Returns the conflict with which `apply` has refused it, if any.
         """
-        with self._queue.ticket(is_batch=is_batch) as ticket:
-            prepare = partial(self._prepare, ticket, fill, operation_id)
+        ticket = Ticket(self.view, is_batch=is_batch)
+        prepare = partial(self._prepare, ticket, fill, operation_id)
+        try:
             while True:
                 entry, may_propose = await self.time_slicer.run(prepare) if is_batch else prepare()
                 if entry is None:
@@ -237,7 +238,10 @@ class Store:
             except (UnknownOutcome, asyncio.CancelledError):
                 self._queue.doubt(ticket)
                 raise
-        if isinstance(outcome, Conflict | AlreadyExists):
+        finally:
+            if ticket not in self._queue.in_doubt:
+                self._queue.remove(ticket)
+        if isinstance(outcome, (Conflict, AlreadyExists)):
             self.conflicts += isinstance(outcome, Conflict)
             return outcome
         if isinstance(outcome, SwarmletError):
@@ -252,11 +256,14 @@ class Store:
     def _prepare(self, ticket: Ticket, fill: _Fill, operation_id: str) -> tuple[pb.Transaction | None, bool]:
         """Runs a transaction. Returns its log entry, if it needs one, and whether to propose that now."""
         transaction = Transaction(self.view, lambda: new_id(self._rng))
-        with self.view.recording(ticket.reads):
+        self.view.record_reads(ticket.reads)
+        try:
             if not fill(transaction):
                 return None, False
             entry = pb.Transaction(operation_id=operation_id or new_id(self._rng))
             self.annotate(transaction, entry)
+        finally:
+            self.view.record_reads(None)
         changes = transaction.changes
         if not changes and not entry.records:
             return None, False
@@ -269,7 +276,7 @@ class Store:
         """Waits until no transaction blocks the ticket. Raises NotLeader or Unavailable."""
         while (blocker := self._queue.blocker_of(ticket)) is not None:
             if blocker not in self._queue.in_doubt:
-                await blocker.moved.wait()
+                await blocker.moved()
                 continue
             try:
                 # Nobody awaits the blocker any more. Any later entry settles it, so propose an empty one.

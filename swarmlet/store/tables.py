@@ -9,7 +9,6 @@ Every method that reads objects records that in `reads`, on which `isolation` de
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
 from itertools import count
 from typing import Any, Generic, TypeVar
 
@@ -396,16 +395,8 @@ class Tables:
     def all_objects(self) -> list[StoredObject]:
         return [value for table in self.all_tables() for value in table]
 
-    @contextmanager
-    def recording(self, reads: set[ReadKey]) -> Iterator[None]:
-        """Adds to `reads` what is read of these tables within the block, which must not await."""
-        self._record_in(reads)
-        try:
-            yield
-        finally:
-            self._record_in(None)
-
-    def _record_in(self, reads: set[ReadKey] | None) -> None:
+    def record_reads(self, reads: set[ReadKey] | None) -> None:
+        """Adds to `reads` whatever is read from now on. Call it again with None before the next await."""
         self.history.reads = reads
         for table in self._by_type.values():
             table.reads = reads
