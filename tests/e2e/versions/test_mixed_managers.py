@@ -1,0 +1,47 @@
+"""Managers of the last release beside one of this version, whose commands come at the same time."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.released import sources
+
+CREATE = ("service", "create", "-d", "--no-resolve-image", "--replicas", "0")
+
+
+@pytest.mark.slow
+def test_old_followers_store_what_a_new_leader_admits_and_can_take_over(daemons, tmp_path, monkeypatch):
+    # Python looks into the current folder first.
+    monkeypatch.chdir(daemons.directory)
+    sources.extract("6be63cee", released := tmp_path / "released", "swarmlet")
+    new = daemons.ready("manager1")
+    old = [daemons.ready(name, build=released) for name in ("manager2", "manager3")]
+    new.swarmlet("swarm", "init")
+    invitation = new.swarmlet("swarm", "join-token", "manager").split()
+    for node in old:
+        node.swarmlet("swarm", "join", *invitation[invitation.index("--token") :][:3])
+    new.until(lambda: new.swarmlet("node", "ls").count("Reachable") == 2, "three managers")
+
+    def create(node, name, port):
+        try:
+            node.swarmlet(*CREATE, "--name", name, "--publish", f"{port}:80", "none")
+        except AssertionError as error:
+            assert "is already in use by service" in str(error)
+
+    def ports(node):
+        return sorted(node.swarmlet("service", "ls", "--format", "{{.Ports}}").splitlines())
+
+    with ThreadPoolExecutor() as pool:
+        for port in range(28301, 28304):
+            list(pool.map(create, [new, *old], [f"{name}{port}" for name in "abc"], [port] * 3))
+
+    expected = [f"*:{port}->80/tcp" for port in range(28301, 28304)]
+    for node in (new, *old):
+        node.until(lambda node=node: ports(node) == expected, "one service for each port")
+
+    new.swarmlet("node", "demote", "self")
+    old[0].until(
+        lambda: "Leader" in old[0].swarmlet("node", "ls", "--filter", "role=manager"), "an old leader"
+    )
+    create(old[0], "late", 28301)
+    assert ports(old[1]) == expected
