@@ -138,8 +138,8 @@ def _check(
         check_ports(view, spec, checks, current, moving=moving)
     if Scope.DATA in scope:
         stored = _with_stored_references(view, spec) if isinstance(request, PlannedSpec) else spec
-        advice = _ROLLBACK_ADVICE if asks_for_rollback(request) else ""
-        check_references(view, stored, checks, current.spec, advice)
+        hint = _ROLLBACK_ADVICE if asks_for_rollback(request) else ""
+        check_references(view, stored, checks, current.spec, hint)
         check_volumes_stay(view, current, spec)
     if Scope.SETTINGS in scope:
         # The exception: a service whose privilege was withdrawn can only be changed so that it drops it.
@@ -331,7 +331,7 @@ def _features(spec: pb.ServiceSpec) -> Iterator[tuple[str, int]]:
 
 
 def check_references(
-    view: Tables, spec: pb.ServiceSpec, checks: AdmissionChecks, before: pb.ServiceSpec, advice: str = ""
+    view: Tables, spec: pb.ServiceSpec, checks: AdmissionChecks, before: pb.ServiceSpec, hint: str = ""
 ) -> None:
     """Raises InvalidArgument when a secret or config does not exist under that name, or cannot be used.
 
@@ -357,7 +357,7 @@ def check_references(
             or (is_removed(payload) and (kind, payload.id) not in retained)
         ]
         if missing:
-            raise InvalidArgument(f"{plural(len(missing), kind)} not found: {', '.join(missing)}{advice}")
+            raise InvalidArgument(f"{plural(len(missing), kind)} not found: {', '.join(missing)}{hint}")
     for reference in secrets:
         if reference.env and (secret := view.secrets.get(reference.secret_id)):
             variable_value(reference, secret.spec.data)
