@@ -31,8 +31,10 @@ def leads_to_marks(field: FieldDescriptor, option: Any) -> bool:
 def require_features(spec: Message, level: int, current: Message | None = None) -> None:
     """Raises FailedPrecondition if a set field that differs from `current` needs a higher feature level."""
     marks = marked_fields(spec.DESCRIPTOR, pb.level)
+    # Only those that are set: an empty message, such as a budget of 0, differs from an absent one.
+    stored = {} if current is None else dict(current.ListFields())
     for field, value in spec.ListFields():
-        before = getattr(current, field.name, None)
+        before = stored.get(field)
         if field.name not in marks or value is False or value == before:
             continue
         require_feature(field.GetOptions().Extensions[pb.feature], marks[field.name] or 0, level)
