@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.taskstate import is_desired, is_starting, is_terminal
 from swarmlet.registry.reference import followed_tag
@@ -297,6 +298,7 @@ class Tables:
                 "reference": stored_references,
                 "virtual_ip": lambda s: [(vip.network_id, vip.addr) for vip in s.endpoint.virtual_ips],
                 "port": _ports_of_service,
+                "stack": lambda s: [stack] if (stack := s.spec.labels.get(STACK_LABEL)) else [],
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
                 "budget_group": lambda s: [group] if (group := budget_group(s.spec)) else [],
                 "key": lambda s: [(s.dependencies.stack, s.dependencies.key)] if s.dependencies.key else [],

@@ -135,11 +135,7 @@ def note_lost_deployments(tx: Transaction, removed: pb.Service) -> None:
     stack, revisions = removed.spec.labels.get(STACK_LABEL), tx.view.history.revisions_of(removed.id)
     if not stack or not revisions:
         return
-    others = [
-        other
-        for other in tx.view.services
-        if other.id != removed.id and other.spec.labels.get(STACK_LABEL) == stack
-    ]
+    others = [other for other in tx.view.services.find("stack", stack) if other.id != removed.id]
     lost = {revision.deployment.id: revision.created_at for revision in revisions if revision.deployment.id}
     for other in others:
         for revision in tx.view.history.revisions_of(other.id) if lost else ():

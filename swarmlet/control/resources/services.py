@@ -75,10 +75,8 @@ class Services(ControlBase):
         operation_id = self._operation_id(request.operation_id)
         service_id = id_from("service", operation_id)
         named = deepcopy(request)
-        spec = named.spec
 
         def create(transaction: Transaction) -> None:
-            nonlocal spec
             view = transaction.view
             if view.services.get(service_id) is not None:
                 return
@@ -87,11 +85,11 @@ class Services(ControlBase):
             service = admit(view, pb.Service(id=service_id), named, self.checks, self.now())
             forget_import_guard(transaction, service.spec.name)
             transaction.create(service)
-            spec = service.spec
 
         lost = [] if request.losses_shown else await self._loss_warnings(create)
         index = await self._commit(operation_id, create)
-        warnings = [*lost, *self._warnings(spec, None)]
+        created = self.store.view.services.get(service_id)
+        warnings = [*lost, *self._warnings((created or named).spec, None)]
         return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
 
     async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:

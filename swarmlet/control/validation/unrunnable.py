@@ -34,12 +34,10 @@ def check_runnable(view: Tables, spec: pb.ServiceSpec) -> None:
     known = {*_obstacles(view, current.spec), *_obstacles(view, current.previous_spec)}
     reason = next((reason for reason in _obstacles(view, spec) if reason not in known), "")
     has_tasks = spec.mode.replicated.replicas or not spec.mode.HasField("replicated")
+    if not (reason and has_tasks):
+        return
     engines = (node.description.engine for node in view.nodes)
-    if (
-        reason
-        and has_tasks
-        and not any(engine.runtime == "process" or engine.without_overlays for engine in engines)
-    ):
+    if not any(engine.runtime == "process" or engine.without_overlays for engine in engines):
         raise InvalidArgument(reason)
 
 

@@ -53,10 +53,13 @@ def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = (
     current = view.services.by_name(spec.name)
     if spec.endpoint_spec.is_router or (current is None and spec.name == ROUTER_NAME):
         raise InvalidArgument(f"the swarm makes {ROUTER_NAME} itself, with the first route")
-    routed = [service for service in view.services.find("routed", True) if service.spec.name != spec.name]
     before = pb.ServiceSpec() if current is None else current.spec
+    port = _router_port(view, spec, before)
+    if not (port or spec.endpoint_spec.routes):
+        return
+    routed = [service for service in view.services.find("routed", True) if service.spec.name != spec.name]
     if not spec.endpoint_spec.routes:
-        if routed and (port := _router_port(view, spec, before)):
+        if routed:
             raise InvalidArgument(
                 f"port '{port}' is already in use by the routes of service '{routed[0].spec.name}': "
                 "give this service a route instead, or publish another port"
@@ -86,7 +89,10 @@ def _check_router_can_run(view: Tables, spec: pb.ServiceSpec, before: pb.Service
             f"routes need the service name {ROUTER_NAME}: remove the service that has it"
         )
     # Others' ports are in the way only of a service's first route.
-    services = () if before.endpoint_spec.routes else view.services
+    numbers = () if before.endpoint_spec.routes else ENTRY_POINTS.values()
+    services = (
+        other for number in numbers for other in view.services.find("port", (pb.PORT_PROTOCOL_TCP, number))
+    )
     for other in (spec, *(service.spec for service in services if service.spec.name != spec.name)):
         if not other.endpoint_spec.is_router and (port := _router_port(view, other)):
             raise InvalidArgument(

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest import mock
 
 import pytest
 
 from swarmlet.control.interface import OPERATIONS
 from swarmlet.store.isolation import Ticket, TransactionQueue
+from swarmlet.store.store import Store
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.runs.search import play
 from tests.sim.harness.transactions.requests import Command
@@ -46,3 +48,18 @@ def test_a_fault_of_the_store_is_noticed(fault, first):
     with fault:
         assert "no serial order" in "".join(play(schedule).violations)
     assert play(schedule).violations == []
+
+
+def test_a_command_that_hangs_behind_another_is_noticed():
+    steps = (
+        Step(0.0, "command", {"name": "publish 8001", "via": "m0"}),
+        Step(0.08, "command", {"name": "publish 8001 too", "via": "m1"}),
+    )
+    schedule = Schedule("transactions", 0, 0.1, {"topic": "ports", "sync_seconds": 0.3}, steps)
+    wait_for_turn = Store._wait_for_turn
+
+    async def hang(store, ticket):
+        await (wait_for_turn(store, ticket) if ticket.is_batch else asyncio.Event().wait())
+
+    with mock.patch.object(Store, "_wait_for_turn", hang):
+        assert "gets no response" in "".join(play(schedule).violations)

@@ -77,6 +77,9 @@ def play_transactions(schedule: Schedule) -> list[str]:
     """Returns the violations: those of the cluster's invariants, and results that no serial order has."""
     violations: list[str] = []
     concurrent = run_story(lambda: _run_at_once(schedule, violations))
+    violations += (
+        f"{name} gets no response" for name in _must_be_answered(schedule) - concurrent.statuses.keys()
+    )
     differences = []
     for order in _serial_orders(schedule, concurrent):
         serial = run_story(partial(_run_in_turn, schedule, order, violations))
@@ -86,6 +89,12 @@ def play_transactions(schedule: Schedule) -> list[str]:
     statuses = "; ".join(f"{name}: {status}" for name, status in concurrent.statuses.items())
     closest = "; ".join(min(differences, key=len))
     return [f"no serial order has these results [{statuses}]. In the closest, [{closest}]", *violations]
+
+
+def _must_be_answered(schedule: Schedule) -> set[str]:
+    """Returns the commands that no fault and no cancellation excuses from a definite response."""
+    steps = () if any(step.is_fault for step in schedule.steps) else schedule.steps
+    return {step.args["name"] for step in steps if "cancel_seconds" not in step.args}
 
 
 def _serial_orders(schedule: Schedule, concurrent: Results) -> list[Order]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
@@ -85,6 +86,40 @@ async def start_tasks_beside_commands(stage, count):
 
     for durations in of_commands:
         assert len(durations) >= 2 and max(durations) < SYNCS_MAX * SYNC_SECONDS
+
+
+@story(cluster, workers=1)
+async def test_creations_that_take_turns_for_their_routes_delay_no_other_write(stage):
+    world, leader = stage.world, stage.world.leader()
+    for name in world.manager_names:
+        world.slow_disk(name, SYNC_SECONDS, share_min=0.5)
+
+    async def create(name, *routes):
+        spec = a_spec(name, 0)
+        spec.endpoint_spec.routes.extend(routes)
+        await leader.control.create_service(pb.CreateServiceRequest(spec=spec))
+
+    async def others():
+        await create("plain")
+        node = leader.store.view.nodes.get("w0")
+        request = pb.UpdateNodeRequest(node_id="w0", version=node.version.index, spec=node.spec)
+        request.spec.labels["a"] = "b"
+        await leader.control.update_node(request)
+
+    creations = (
+        partial(create, f"s{number}", pb.Route(host=f"h{number}.test", target_port=80))
+        for number in range(20)
+    )
+    burst = asyncio.gather(*(world.in_process(leader.address, creation) for creation in creations))
+    await asyncio.sleep(0.01)
+    began = world.time()
+    await world.in_process(leader.address, others)
+
+    assert world.time() - began < SYNCS_MAX * SYNC_SECONDS
+    await burst
+    # These nodes cannot run the router.
+    for service in leader.store.view.services.find("routed", True):
+        await stage.write("remove_service", pb.RemoveServiceRequest(service_id=service.id))
 
 
 @asynccontextmanager
