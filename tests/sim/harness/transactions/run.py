@@ -94,7 +94,13 @@ def play_transactions(schedule: Schedule) -> list[str]:
 def _must_be_answered(schedule: Schedule) -> set[str]:
     """Returns the commands that no fault and no cancellation excuses from a definite response."""
     steps = () if any(step.is_fault for step in schedule.steps) else schedule.steps
-    return {step.args["name"] for step in steps if "cancel_seconds" not in step.args}
+    names = {step.args["name"] for step in steps}
+    # The demotion of the manager that a command goes through cuts that command off.
+    return {
+        step.args["name"]
+        for step in steps
+        if "cancel_seconds" not in step.args and f"demote {step.args['via']}" not in names
+    }
 
 
 def _serial_orders(schedule: Schedule, concurrent: Results) -> list[Order]:
