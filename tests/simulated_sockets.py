@@ -9,11 +9,11 @@ from tests.simulated import SimulatedController
 
 
 class SimulatedSockets:
-    has_table = True
-
     def __init__(self):
         self.ports = set()
         self.loopback_ports = set()
+        self.is_hidden = False
+        """Whether its ports work without a listener, as behind a redirect."""
         self.called = set()
         """The addresses, with ports, to which the task has connected."""
         self.connected = set()
@@ -26,10 +26,16 @@ class SimulatedSockets:
         self.probes = []
         self.queue = []
 
+    def is_outdated(self):
+        return False
+
+    async def refresh(self):
+        pass
+
     def listener(self, port):
         if self.accepts:
             self.queue.clear()
-        is_visible = self.has_table and port in self.ports
+        is_visible = port in self.ports and not self.is_hidden
         return SocketEntry("0.0.0.0", port, len(self.queue)) if is_visible else None
 
     def listeners(self):
@@ -71,7 +77,7 @@ class SimulatedSockets:
 
 
 def simulate_sockets(monkeypatch, sockets_of):
-    """Lets agents observe `sockets_of(task)`. None stands for a node that cannot observe."""
+    """Lets agents observe `sockets_of(task)`. None stands for a task without an address."""
 
     @asynccontextmanager
     async def open_sockets(task, controller):

@@ -1,6 +1,6 @@
 """Finds the sockets that programs of this host have at a port, and names those programs.
 
-Everything blocks, and looks into the network namespace of the calling thread.
+Everything blocks, and by default looks into the network namespace of the calling thread.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 UNKNOWN_PROGRAM: Final = "another program"
+OWN_TABLES: Final = Path("/proc/thread-self/net")
 
-_TABLES: Final = Path("/proc/thread-self/net")
 _WAITING_STATES: Final = {"tcp": "0A", "udp": "07"}
 """LISTEN, and the state of a UDP socket that is not connected."""
 _ENGINE: Final = ("docker-proxy", "dockerd", "docker.service")
@@ -43,19 +43,19 @@ class PortSocket(NamedTuple):
         return own.is_unspecified or address in ("0.0.0.0", str(own))
 
 
-def sockets_at(ports: Collection[tuple[str, int]]) -> list[PortSocket]:
+def sockets_at(ports: Collection[tuple[str, int]], tables: Path = OWN_TABLES) -> list[PortSocket]:
     """Returns the sockets that have one of these protocols and numbers, those of IPv4 first.
 
     The kernel does not list a TCP socket that is only bound.
     """
     found = []
     for protocol in {protocol for protocol, _ in ports} & _WAITING_STATES.keys():
-        for local, state, inode in (*_rows(protocol), *_rows(f"{protocol}6")):
+        for local, state, inode in (*_rows(tables / protocol), *_rows(tables / f"{protocol}6")):
             address, _, digits = local.partition(":")
             number = int(digits, 16)
             if (protocol, number) in ports:
                 is_listener = state == _WAITING_STATES[protocol]
-                found.append(PortSocket(protocol, number, _address(address), int(inode), is_listener))
+                found.append(PortSocket(protocol, number, parse_address(address), int(inode), is_listener))
     return found
 
 
@@ -96,15 +96,15 @@ def program_of(listener: PortSocket) -> str:
     return "systemd" if found[1] == "init.scope" else found[1]
 
 
-def _rows(table: str) -> Iterator[tuple[str, str, str]]:
+def _rows(table: Path) -> Iterator[tuple[str, str, str]]:
     """Yields each socket's local address, state and inode. A kernel without IPv6 has no tables for it."""
-    with suppress(FileNotFoundError), (_TABLES / table).open() as lines:
+    with suppress(FileNotFoundError), table.open() as lines:
         next(lines, "")
         for fields in map(str.split, lines):
             yield fields[1], fields[3], fields[9]
 
 
-def _address(digits: str) -> IPv4Address | IPv6Address:
+def parse_address(digits: str) -> IPv4Address | IPv6Address:
     """Parses an address of the kernel's tables: words of 32 bits in the machine's byte order."""
     words = [int(digits[start : start + 8], 16) for start in range(0, len(digits), 8)]
     packed = struct.pack(f"={len(words)}I", *words)

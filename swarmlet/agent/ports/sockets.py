@@ -11,10 +11,9 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-import structlog
-
+from swarmlet.agent.ports.procfs_table import ProcfsTable, tables_of
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound
+from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
 from swarmlet.network.netlink.listeners import WILDCARDS, Address, SocketEntry, SocketTable
 from swarmlet.network.netlink.namespaces import Namespace
@@ -22,20 +21,17 @@ from swarmlet.network.refusals import Refusals
 from swarmlet.rules.services.readiness import routed_ports
 from swarmlet.runtime.base import TaskController
 from swarmlet.runtime.procfs import OWN_NAMESPACE
-from swarmlet.util.listeners import sockets_at
+from swarmlet.util.listeners import OWN_TABLES, sockets_at
 from swarmlet.util.task_set import run_to_completion
 
 CONNECT_SECONDS = 1.0
 _GREETING_BYTES_MAX = 1 << 16
 _UNBOUND_ADDRESS = "127.255.255.254"
 """A lookup of this address finds only a listener on all addresses."""
-_COUNTERS = Path("/proc/thread-self/net/snmp")
 _HOST_SANDBOX = "default"
 """The engine's name for the namespace of containers on the host's network."""
 
 T = TypeVar("T")
-
-log = structlog.get_logger(__name__)
 
 
 class Probe(NamedTuple):
@@ -45,18 +41,26 @@ class Probe(NamedTuple):
 
 @asynccontextmanager
 async def open_sockets(task: pb.Task, controller: TaskController) -> AsyncIterator[TaskSockets | None]:
-    """Yields the sockets of a started task, or None if they cannot be observed. Raises NotFound."""
+    """Yields the sockets of a started task, or None if it has no address.
+
+    Raises NotFound if it has ended, FailedPrecondition if its sockets cannot be observed, and OSError.
+    """
     namespace = controller.network_namespace()
-    own_address = ""
-    if namespace == OWN_NAMESPACE:
-        own_address = next((endpoint.address for endpoint in controller.endpoint_addresses()), "")
-        namespace = namespace if own_address else None
-    if namespace is None or namespace.name == _HOST_SANDBOX:
+    if namespace is not None and namespace.name == _HOST_SANDBOX:
+        raise FailedPrecondition("it uses the network of its host")
+    address = next((endpoint.address for endpoint in controller.endpoint_addresses()), "")
+    if namespace is None or (namespace == OWN_NAMESPACE and not address):
         yield None
         return
-    sockets = TaskSockets(task, namespace, own_address)
+    container = controller.container_status() or pb.ContainerStatus()
+    sockets = TaskSockets(task, namespace, address if namespace == OWN_NAMESPACE else "")
     with ExitStack() as files:
-        yield sockets if await sockets.open(files) else None
+        try:
+            await sockets.open(files)
+        except PermissionError:
+            sockets = UnprivilegedSockets(task, namespace, container, address)
+            await sockets.open(files)
+        yield sockets
 
 
 class TaskSockets:
@@ -80,40 +84,41 @@ class TaskSockets:
         }
         self._probes: dict[Probe, socket.socket] = {}
         self._refusals: Refusals | None = None
-        self.has_table = False
-        """Whether the socket table can be read. Without sock_diag, only `connect` can check a port."""
+        self._tables = OWN_TABLES
+        self._table: SocketTable | ProcfsTable
 
-    async def open(self, files: ExitStack) -> bool:
-        """Opens the task's TCP counters and, if possible, its socket table; `files` closes them later.
-
-        Returns whether the counters could be opened. Raises NotFound.
-        """
-
-        def open_files() -> None:
-            self._counters = files.enter_context(_COUNTERS.open("rb", buffering=0))
-            with suppress(OSError):
-                self._table = files.enter_context(closing(SocketTable()))
-                self._table.listeners()
-                self.has_table = True
-
+    async def open(self, files: ExitStack) -> None:
+        """Opens the task's TCP counters and socket table; `files` closes them later. Raises OSError."""
         files.callback(self._close)
+        await self._in_namespace(lambda: self._open_files(files))
+
+    def _open_files(self, files: ExitStack) -> None:
+        self._counters = files.enter_context((self._tables / "snmp").open("rb", buffering=0))
         try:
-            await self._in_namespace(open_files)
-        except OSError as error:
-            log.warning("cannot check the ports of a task", task=self._task_id, error=str(error))
-            return False
-        return True
+            self._table = files.enter_context(closing(SocketTable()))
+            self._table.listeners()
+        except OSError:  # a kernel without tcp_diag
+            self._table = ProcfsTable(self._tables, files)
+
+    def is_outdated(self) -> bool:
+        """Whether `refresh` has work."""
+        return isinstance(self._table, ProcfsTable) and self._table.is_outdated()
+
+    async def refresh(self) -> None:
+        """Brings the socket table up to date, if it is a snapshot. Call it before each round of lookups."""
+        if isinstance(self._table, ProcfsTable) and self._table.is_outdated():
+            await run_to_completion(asyncio.to_thread(self._table.read))
 
     def listener(self, port: int) -> SocketEntry | None:
         """Returns the listener that the task's clients reach at this port."""
-        for address in self._addresses(port) if self.has_table else ():
+        for address in self._addresses(port):
             if entry := self._table.lookup((address, port)):
                 return entry
         return None
 
     def listeners(self) -> list[SocketEntry]:
         """Returns all listeners of the task's programs, also those that clients cannot reach."""
-        entries = self._table.listeners() if self.has_table else []
+        entries = self._table.listeners()
         if self._own_address:
             # Which process has a listener on a common address is unknown.
             return [
@@ -126,7 +131,9 @@ class TaskSockets:
 
     async def udp_listeners(self, ports: set[int]) -> set[int]:
         """Returns those of the UDP ports at which the task's clients reach a socket."""
-        entries = await self._in_namespace(lambda: sockets_at({("udp", port) for port in ports}))
+        entries = await self._in_namespace(
+            lambda: sockets_at({("udp", port) for port in ports}, self._tables)
+        )
         return {
             entry.number
             for entry in entries
@@ -139,10 +146,7 @@ class TaskSockets:
         The connection stays in the accept queue until the program takes it. The end of output also queues it
         on a listener with TCP_DEFER_ACCEPT, and keeps no worker waiting for a request.
         """
-        host = self._addresses(port)[0]
-        if not self._own_address and (listener := self.listener(port)):
-            # On a node without overlays, the container lacks the task's addresses.
-            host = "127.0.0.1" if listener.host in WILDCARDS else listener.host
+        host = self._probe_host(port)
         with suppress(OSError, NotFound), ExitStack() as opened:
             connection = await self._in_namespace(lambda: opened.enter_context(socket.socket()))
             connection.setblocking(False)
@@ -156,6 +160,7 @@ class TaskSockets:
                     connection.shutdown(socket.SHUT_WR)
                 self._probes[probe] = connection
                 opened.pop_all()
+                await self.refresh()
                 return probe
         return None
 
@@ -179,7 +184,10 @@ class TaskSockets:
 
     async def queued(self, listener: SocketEntry) -> set[int]:
         """Returns an id for each connection in the listener's accept queue."""
-        return await run_to_completion(asyncio.to_thread(self._table.queued, listener))
+        connections = await run_to_completion(asyncio.to_thread(self._table.queued, listener))
+        # The caller compares them with a later length of the queue.
+        await self.refresh()
+        return connections
 
     def connection_counts(self) -> tuple[int, int]:
         """Returns how many connections the task has begun, and how many have failed; 0 without overlays."""
@@ -237,6 +245,13 @@ class TaskSockets:
         while self._probes:
             self._probes.popitem()[1].close()
 
+    def _probe_host(self, port: int) -> str:
+        """Returns the IP address to which a probe of `port` connects."""
+        if not self._own_address and (listener := self.listener(port)):
+            # On a node without overlays, the container lacks the task's addresses.
+            return "127.0.0.1" if listener.host in WILDCARDS else listener.host
+        return self._addresses(port)[0]
+
     def _addresses(self, port: int) -> Sequence[str]:
         """Returns the task's IP addresses at which to look for a listener on `port`."""
         if self._own_address:
@@ -253,3 +268,39 @@ class TaskSockets:
                 return namespace.call(work)
 
         return await run_to_completion(asyncio.to_thread(work if self._own_address else run))
+
+
+class UnprivilegedSockets(TaskSockets):
+    """The sockets of a container whose namespace the daemon may not enter.
+
+    They are read from /proc, and probes go to `host_address`, like the clients of published ports. Such a
+    daemon has no overlays, so the task calls no service.
+    """
+
+    def __init__(
+        self, task: pb.Task, namespace: Path, container: pb.ContainerStatus, host_address: str
+    ) -> None:
+        super().__init__(task, namespace, "")
+        self._container = container
+        self._host_address = host_address
+
+    def _open_files(self, files: ExitStack) -> None:
+        self._tables = tables_of(self._container.container_id, self._container.pid)
+        try:
+            self._table = ProcfsTable(self._tables, files)
+        except (FileNotFoundError, ProcessLookupError):
+            raise NotFound(f"process {self._container.pid} has ended") from None
+
+    async def connect(self, port: int) -> Probe | None:
+        # An empty address would mean the daemon's own host.
+        return await super().connect(port) if self._host_address else None
+
+    def connection_counts(self) -> tuple[int, int]:
+        return 0, 0
+
+    def _probe_host(self, port: int) -> str:
+        return self._host_address
+
+    async def _in_namespace(self, work: Callable[[], T]) -> T:
+        """Calls `work` in a thread, but in the daemon's namespace."""
+        return await run_to_completion(asyncio.to_thread(work))

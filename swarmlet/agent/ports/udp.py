@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from swarmlet.agent.ports.sockets import open_sockets
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound
+from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.runtime.base import TaskController
 
 
@@ -27,8 +27,8 @@ async def mark_closed_udp_ports(
     ]
     if not own:
         return
-    # The task may end meanwhile.
-    with suppress(NotFound, OSError):
+    # The task may end meanwhile, or be out of sight.
+    with suppress(NotFound, FailedPrecondition, OSError):
         async with open_sockets(task, controller) as sockets:
             closed = set() if sockets is None else targets - await sockets.udp_listeners(targets)
         for probe in own:

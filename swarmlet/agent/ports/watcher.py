@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from copy import deepcopy
 from datetime import datetime
 from functools import partial
@@ -21,7 +21,7 @@ from swarmlet.agent.ports.discovery import PortDiscovery
 from swarmlet.agent.ports.shared_timer import poll_until, seconds_to_tick
 from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound
+from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.rules.services import readiness
 from swarmlet.rules.services.callers import names_at
 from swarmlet.rules.tasks.closed_ports import describe_closed, describe_stalled
@@ -29,7 +29,7 @@ from swarmlet.runtime.base import TaskController
 from swarmlet.util.task_set import cancel
 
 STATUS_FIELDS: Final = ("closed_ports", "not_ready", "observed_ports")
-"""The fields of a task's status that a watcher fills."""
+"""The messages in a task's status that a watcher fills, besides the text `port_check_error`."""
 POLL_SECONDS_MIN = 0.05
 POLL_SECONDS_ALERT = 0.25
 POLL_SECONDS_IDLE = 1.5
@@ -46,7 +46,7 @@ class PortWatcher:
     ) -> None:
         """`task.expected_ports` may change at any time. `changed` is called after `report` has changed."""
         self.report = pb.TaskStatus()
-        """Has only the `STATUS_FIELDS`."""
+        """Has only the `STATUS_FIELDS` and `port_check_error`."""
         self.routes_listen = asyncio.Event()
         """Set once the task has listened on all its routed ports, or if that cannot be observed."""
         self.listens = asyncio.Event()
@@ -102,19 +102,24 @@ class PortWatcher:
 
     async def _run(self, controller: TaskController, has_polled: asyncio.Event) -> None:
         """Polls the task's ports until cancelled. A task that cannot be observed counts as ready."""
+        reason = ""
         try:
             async with open_sockets(self._task, controller) as sockets:
                 if sockets is not None:
                     await self._keep_polling(sockets, has_polled)
-        except NotFound:
-            # The container is gone. The task controller is about to report why.
+        except NotFound as error:
+            # The container is on another host, or it is gone and the task controller is about to report why.
+            self.report.port_check_error = error.message
             if self._task.expected_ports.required or self._task.expected_ports.movable:
                 self.report.not_ready.reason = "its container has ended"
                 self.report.not_ready.is_starting = self._is_starting
             return
-        except Exception:
+        except FailedPrecondition as error:
+            reason = error.message
+        except Exception as error:
             log.exception("cannot check the ports of a task", task=self._task.id)
-        self._assume_ready()
+            reason = str(error)
+        self._assume_ready(reason)
 
     async def _keep_polling(self, sockets: TaskSockets, has_polled: asyncio.Event) -> None:
         loop = asyncio.get_running_loop()
@@ -129,14 +134,16 @@ class PortWatcher:
                 if seconds < POLL_SECONDS_IDLE or self._is_waiting():
                     await asyncio.sleep(seconds_to_tick(loop.time(), seconds))
                 else:
-                    await poll_until(partial(self._is_due, discovery, calls), seconds)
+                    await poll_until(partial(self._is_due, sockets, discovery, calls), seconds)
         finally:
+            with suppress(OSError):
+                await sockets.refresh()
             for check in self._checks.values():
                 check.end(loop.time())
 
-    def _assume_ready(self) -> None:
-        """Reports the task as ready without a check: clears the port report, and ends the port wait."""
-        self.report = pb.TaskStatus()
+    def _assume_ready(self, reason: str = "") -> None:
+        """Reports the task as ready, and ends the port wait. `reason` is why no check is possible."""
+        self.report = pb.TaskStatus(port_check_error=reason)
         self.routes_listen.set()
         self._changed()
 
@@ -157,10 +164,13 @@ class PortWatcher:
             self._task.expected_ports.is_disabled and self.routes_listen.is_set() and self.listens.is_set()
         )
 
-    def _is_due(self, discovery: PortDiscovery, calls: CallDiscovery, now: float) -> bool:
+    def _is_due(
+        self, sockets: TaskSockets, discovery: PortDiscovery, calls: CallDiscovery, now: float
+    ) -> bool:
         """Whether `_poll` could find anything new in a task that waits for no port."""
         return (
             self._expected != self._task.expected_ports
+            or sockets.is_outdated()
             or any(map(PortCheck.is_due, self._checks.values()))
             or (discovery.is_due(now) and self._needs_discovery())
             or calls.is_due(now)
@@ -170,6 +180,7 @@ class PortWatcher:
         self, sockets: TaskSockets, discovery: PortDiscovery, calls: CallDiscovery, now: float
     ) -> None:
         """Runs the port checks and both discoveries once, and updates `report` if needed."""
+        await sockets.refresh()
         if self._expected != self._task.expected_ports:
             self._update_checks(sockets)
         has_changed = self._findings is None
@@ -190,13 +201,13 @@ class PortWatcher:
         is_waiting = self._is_waiting()
         if has_changed or is_waiting or findings != self._findings:
             self._findings = findings
-            self._update_report(discovery, calls, now, has_table=sockets.has_table)
+            self._update_report(discovery, calls, now)
 
     def _update_checks(self, sockets: TaskSockets) -> None:
         """Rebuilds the set of port checks for the task's current routed and expected ports."""
         expected = self._expected = deepcopy(self._task.expected_ports)
         self._routed = readiness.routed_ports(self._task)
-        ports = self._routed.union(expected.required, expected.movable) if sockets.has_table else self._routed
+        ports = self._routed.union(expected.required, expected.movable)
         self._checks = {
             port: self._checks.get(port) or self._new_check(sockets, port) for port in sorted(ports)
         }
@@ -213,13 +224,8 @@ class PortWatcher:
         needs_probe = may_probe and self._is_starting and port not in self.report.observed_ports.listening
         return PortCheck(sockets, port, state, needs_probe=needs_probe, is_routed=port in self._routed)
 
-    def _update_report(
-        self, discovery: PortDiscovery, calls: CallDiscovery, now: float, *, has_table: bool
-    ) -> None:
-        """Rebuilds the readiness report from the port checks, and calls the `changed` callback if it differs.
-
-        `has_table` says whether the task's socket table is readable; only then are observed ports reported.
-        """
+    def _update_report(self, discovery: PortDiscovery, calls: CallDiscovery, now: float) -> None:
+        """Rebuilds the readiness report from the port checks, and calls `changed` if it differs."""
         expected = self._task.expected_ports
         closed = self._ports_in(PortState.CLOSED)
         has_moved = readiness.listens_elsewhere(expected, discovery.listening)
@@ -237,7 +243,7 @@ class PortWatcher:
             # A port may have opened between its check and the scan.
             elsewhere = [address for address in discovery.addresses if address not in map(str, closed)]
             report.closed_ports.CopyFrom(pb.ClosedPorts(ports=sorted(closed), listening=elsewhere))
-        if has_table and not expected.is_disabled:
+        if not expected.is_disabled:
             report.observed_ports.SetInParent()
             report.observed_ports.listening.extend(sorted(discovery.listening))
             report.observed_ports.on_loopback.extend(sorted(discovery.on_loopback))
@@ -283,7 +289,8 @@ class PortWatcher:
 
 
 def _copy_fields(source: pb.TaskStatus, target: pb.TaskStatus) -> None:
-    """Replaces the `STATUS_FIELDS` of `target` with those of `source`."""
+    """Replaces the `STATUS_FIELDS` and `port_check_error` of `target` with those of `source`."""
+    target.port_check_error = source.port_check_error
     for name in STATUS_FIELDS:
         target.ClearField(name)
         if source.HasField(name):

@@ -3147,6 +3147,7 @@ class TaskStatus(_message.Message):
     NOT_READY_FIELD_NUMBER: _builtins.int
     OBSERVED_PORTS_FIELD_NUMBER: _builtins.int
     ENDED_AFTER_PROBE_FIELD_NUMBER: _builtins.int
+    PORT_CHECK_ERROR_FIELD_NUMBER: _builtins.int
     HEALTH_ERROR_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
@@ -3164,6 +3165,8 @@ class TaskStatus(_message.Message):
     """Why the task's node has not got on with it for some seconds."""
     ended_after_probe: _builtins.bool
     """Of a failed task: its program accepted the probe connection, and closed its port right afterwards."""
+    port_check_error: _builtins.str
+    """Of a running task: why its node cannot observe its sockets, so that it counts as ready without a check."""
     health_error: _builtins.str
     """Set while a running task fails its health check: the error that it ends with if it is evicted."""
     killed_after_grace: _builtins.bool
@@ -3220,12 +3223,13 @@ class TaskStatus(_message.Message):
         not_ready: Global___TaskNotReady | None = ...,
         observed_ports: Global___ObservedPorts | None = ...,
         ended_after_probe: _builtins.bool = ...,
+        port_check_error: _builtins.str = ...,
         health_error: _builtins.str = ...,
         killed_after_grace: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "ended_after_probe", b"ended_after_probe", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "ended_after_probe", b"ended_after_probe", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "output", b"output", "pending_reason", b"pending_reason", "port_check_error", b"port_check_error", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,12 +5,15 @@ import struct
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from swarmlet.agent.ports.check import STALL_SECONDS, PortCheck, PortState
 from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.netlink.listeners import SocketTable
 from swarmlet.runtime.procfs import OWN_NAMESPACE
 
 ADDRESS = "127.0.0.77"
@@ -23,11 +26,13 @@ def listener():
         yield listening
 
 
-@pytest.fixture
-async def sockets():
+@pytest.fixture(params=["sock_diag", "procfs"])
+async def sockets(request, monkeypatch):
+    if request.param == "procfs":
+        monkeypatch.setattr(SocketTable, "listeners", Mock(side_effect=FileNotFoundError("no tcp_diag")))
     with ExitStack() as files:
         opened = TaskSockets(pb.Task(), OWN_NAMESPACE, ADDRESS)
-        assert await opened.open(files) and opened.has_table
+        await opened.open(files)
         yield opened
 
 
@@ -38,6 +43,7 @@ def poller(sockets, listener, *, needs_probe=True):
     polls = iter(range(1000))
 
     async def poll():
+        await sockets.refresh()
         await check.poll(next(polls) * STALL_SECONDS)
         return check.state
 
@@ -64,12 +70,14 @@ async def test_a_closed_port_is_blamed_on_the_probe_only_if_the_program_accepted
     sockets, listener, program
 ):
     check = PortCheck(sockets, listener.getsockname()[1], PortState.CLOSED, needs_probe=True, is_routed=False)
+    await sockets.refresh()
     await check.poll(0)
 
     if program != "never accepts":
         with listener.accept()[0] as connection:
             connection.sendall(b"hello" if program == "greets" else b"")
     listener.close()
+    await sockets.refresh()
     check.end(60)
 
     assert check.is_closed_by_probe is (program != "never accepts")
@@ -111,5 +119,6 @@ async def test_a_port_stays_stalled_when_queued_clients_disconnect(sockets, list
 async def test_a_container_on_the_network_of_its_host_is_not_observed():
     controller = SimpleNamespace(network_namespace=lambda: Path("/nowhere/docker/netns/default"))
 
-    async with open_sockets(pb.Task(), controller) as sockets:
-        assert sockets is None
+    with pytest.raises(FailedPrecondition, match="network of its host"):
+        async with open_sockets(pb.Task(), controller):
+            pass

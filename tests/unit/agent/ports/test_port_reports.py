@@ -12,7 +12,7 @@ import pytest
 
 from swarmlet.agent.ports.watcher import PortWatcher
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound
+from swarmlet.api.errors import FailedPrecondition, NotFound
 from tests.builders import NOW
 from tests.simulated_sockets import SimulatedSockets, simulate_sockets
 from tests.unit.agent.exact_time import in_exact_time
@@ -415,13 +415,17 @@ async def test_without_the_port_check_a_task_without_routes_costs_no_reads(serve
 
 
 @in_exact_time
-async def test_without_a_socket_table_only_routed_ports_are_awaited(server):
-    server.has_table = False
+async def test_a_snapshot_of_the_sockets_is_renewed_when_it_is_outdated(server):
+    server.ports.add(80)
+    async with watching(a_server_task(required=[80])) as watcher:
+        assert not (await watcher.after(100)).HasField("not_ready")
 
-    async with watching(a_server_task(routed=[80], required=[81])) as watcher:
-        assert watcher.report.closed_ports.ports == [80] and not watcher.report.HasField("observed_ports")
-        server.ports.add(80)
-        assert await watcher.after(1) == pb.TaskStatus()
+        async def refresh():
+            server.ports.clear()
+
+        server.is_outdated, server.refresh = lambda: bool(server.ports), refresh
+
+        assert (await watcher.after(2)).closed_ports.ports == [80]
 
 
 @pytest.mark.parametrize(
@@ -448,7 +452,7 @@ async def test_only_servers_with_a_namespace_are_watched_and_others_are_ready(
 
 
 @in_exact_time
-async def test_a_task_whose_sockets_cannot_be_opened_is_ready(monkeypatch):
+async def test_a_task_without_an_address_is_ready(monkeypatch):
     simulate_sockets(monkeypatch, lambda _: None)
 
     async with watching(a_server_task(routed=[80])) as watcher:
@@ -456,11 +460,24 @@ async def test_a_task_whose_sockets_cannot_be_opened_is_ready(monkeypatch):
 
 
 @in_exact_time
+async def test_a_task_whose_sockets_cannot_be_opened_is_ready_and_its_status_says_why(monkeypatch):
+    simulate_sockets(monkeypatch, Mock(side_effect=FailedPrecondition("it is hidden")))
+    status = pb.TaskStatus(state=RUNNING)
+
+    async with watching(a_server_task(routed=[80])) as watcher:
+        watcher.fill(status)
+
+    assert status == pb.TaskStatus(state=RUNNING, port_check_error="it is hidden")
+    assert watcher.routes_listen.is_set()
+
+
+@in_exact_time
 async def test_a_task_is_ready_once_its_sockets_can_no_longer_be_read(server):
     async with watching(a_server_task(routed=[80])) as watcher:
         server.error = OSError("no buffer space")
 
-        assert await watcher.after(1) == pb.TaskStatus() and watcher.routes_listen.is_set()
+        assert await watcher.after(1) == pb.TaskStatus(port_check_error="no buffer space")
+        assert watcher.routes_listen.is_set()
 
 
 @pytest.mark.parametrize("state", [STARTING, RUNNING])
@@ -473,7 +490,9 @@ async def test_a_container_that_is_already_gone_is_not_ready_if_ports_were_expec
         assert not watcher.routes_listen.is_set()
 
     not_ready = {"reason": "its container has ended", "is_starting": state == STARTING}
-    assert watcher.report == pb.TaskStatus(not_ready=not_ready if expected else None)
+    assert watcher.report == pb.TaskStatus(
+        not_ready=not_ready if expected else None, port_check_error="no such namespace"
+    )
 
 
 @pytest.mark.parametrize(

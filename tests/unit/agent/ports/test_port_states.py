@@ -205,7 +205,7 @@ async def test_a_listener_that_closes_while_its_queue_is_read_is_not_stalled():
 @in_exact_time
 async def test_a_routed_port_without_a_visible_listener_stays_open_after_one_connection():
     server = Server(needs_probe=True, is_routed=True)
-    server.has_table = False
+    server.is_hidden = True
 
     assert await server.states_at(0, 1, 100) == [OPEN] * 3
     assert server.attempts == 1

@@ -132,8 +132,8 @@ def test_a_task_that_was_started_unchecked_keeps_running_and_its_closed_port_is_
     run_virtually(main)
 
 
-def test_routes_are_awaited_on_a_kernel_without_a_socket_table(server, tmp_path):
-    server.has_table = False
+def test_routes_are_awaited_if_their_port_has_no_visible_listener(server, tmp_path):
+    server.is_hidden = True
     assert status_after(10, routed(80), tmp_path / "closed").state == STARTING
 
     server.ports.add(80)
