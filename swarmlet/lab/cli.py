@@ -113,7 +113,7 @@ def _interrupt_at_sigterm(ctx: click.Context) -> None:
     type=click.Choice(["auto", "docker", "process"]),
     default="auto",
     show_default=True,
-    help="How tasks run; auto: docker where an engine answers",
+    help="How tasks run; auto: docker if an engine's containers can be reached",
 )
 @click.option(
     "--hosts", is_flag=True, help="Make every node a host with its own network and engine (needs root)"
@@ -153,18 +153,24 @@ def up(
         root = None
     lab_directory = _lab_directory(directory)
     began = time.monotonic()
+    say = partial(click.echo, err=True)
     current_lab: AnyLab
     if vms:
         from swarmlet.lab.vms import create
 
-        say = partial(click.echo, err=True)
         current_lab = create.up(
             lab_directory, managers=managers, workers=workers, image=image, memory_mib=memory_mib, say=say
         )
     else:
         current_lab = asyncio.run(
             cluster.up(
-                lab_directory, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root
+                lab_directory,
+                managers=managers,
+                workers=workers,
+                runtime=runtime,
+                hosts=hosts,
+                root=root,
+                say=say,
             )
         )
     _print_next_steps(current_lab, time.monotonic() - began, directory)

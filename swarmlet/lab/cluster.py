@@ -13,7 +13,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -293,16 +293,17 @@ async def up(
     runtime: str,
     hosts: bool = False,
     root: Path | None = None,
+    say: Callable[[str], None] | None = None,
 ) -> Lab:
     """Creates a lab and returns when it is ready; on failure removes everything and raises the reason.
 
-    `root` is the root file system of `hosts`, if not the machine's. Raises FailedPrecondition when
-    `directory` has a lab or other files.
+    `root` is the root file system of `hosts`, if not the machine's. `say` is that of `chosen_runtime`.
+    Raises FailedPrecondition when `directory` has a lab or other files.
     """
     directory = directory.absolute()
     require_empty(directory)
     root = root and root.absolute()
-    chosen = backends.runtime_of_hosts(runtime, root) if hosts else chosen_runtime(runtime)
+    chosen = backends.runtime_of_hosts(runtime, root) if hosts else chosen_runtime(runtime, say)
     layout = layouts.plan(
         directory, managers=managers, workers=workers, runtime=chosen, hosts=hosts, root=root
     )
@@ -450,17 +451,26 @@ def exclusive(directory: Path) -> Iterator[None]:
         yield
 
 
-def chosen_runtime(runtime: str) -> str:
-    """Resolves "auto": docker if an engine answers this user, else process."""
-    if runtime == "auto":
-        return "docker" if containers.engine_responds() else "process"
-    if runtime not in ("docker", "process"):
+def chosen_runtime(runtime: str, say: Callable[[str], None] | None = None) -> str:
+    """Resolves "auto": docker if this user can reach an engine's containers, else process. Blocking.
+
+    `say` gets the reason for processes, or a warning if "docker" is asked for beside such an engine.
+    """
+    if runtime not in ("auto", "docker", "process"):
         raise InvalidArgument(f"unknown runtime {runtime!r}; there are auto, docker and process")
-    if runtime == "docker" and not containers.engine_responds():
-        raise FailedPrecondition(
-            f"no Docker Engine answers at {engine_url()}; start it, or use --runtime process"
-        )
-    return runtime
+    if runtime == "process":
+        return runtime
+    no_engine = "" if containers.engine_responds() else f"no Docker Engine answers at {engine_url()}"
+    if runtime == "docker":
+        if no_engine:
+            raise FailedPrecondition(f"{no_engine}; start it, or use --runtime process")
+        if say and (reason := containers.why_unreachable()):
+            say(f"WARNING: published ports will not work: {reason}; --runtime process avoids that")
+        return runtime
+    reason = no_engine or containers.why_unreachable()
+    if say and reason:
+        say(f"Tasks run as processes: {reason}")
+    return "process" if reason else "docker"
 
 
 def program(root: Path | None = None) -> list[str]:

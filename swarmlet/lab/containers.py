@@ -7,10 +7,13 @@ address; if it is empty, DOCKER_HOST applies.
 
 from __future__ import annotations
 
+import secrets
+import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
+from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import engines
 from swarmlet.runtime.engine_address import engine_url, socket_path
 
@@ -24,6 +27,30 @@ def engine_responds() -> bool:
     """Whether a Docker Engine on this machine answers this user."""
     path = socket_path(engine_url())
     return path is not None and engines.engine_responds(path)
+
+
+def why_unreachable() -> str:
+    """Returns why this process cannot reach the default engine's containers; empty if it can.
+
+    The engine makes a network for a moment, whose bridge must appear here. That needs no image. The default
+    bridge proves nothing: another engine on this machine may have one with the same name and addresses.
+    """
+    bridge = f"swl{secrets.token_hex(6)}"
+    name, options = f"swarmlet-lab-{bridge}", {"com.docker.network.bridge.name": bridge}
+    try:
+        with engines.client(engine_url()) as api:
+            api.create_network(name, driver="bridge", options=options, internal=True)
+            try:
+                is_here = any(interface == bridge for _, interface in socket.if_nameindex())
+            finally:
+                api.remove_network(name)
+    except SwarmletError as error:
+        return f"the engine has failed to make a network for a trial ({error.message})"
+    return (
+        ""
+        if is_here
+        else "the engine's containers are out of reach, as with Docker Desktop or a rootless engine"
+    )
 
 
 def kill(url: str, node_id: str) -> None:

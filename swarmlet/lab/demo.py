@@ -63,7 +63,7 @@ async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
 
 async def _usable_runtime(desired: str, show: Show) -> str:
     """The runtime to use: "auto" means docker only if there is also an image to run."""
-    runtime = cluster.chosen_runtime(desired)
+    runtime = cluster.chosen_runtime(desired, show.report)
     if runtime == "docker":
         try:
             await asyncio.to_thread(example.image)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import unquote
@@ -9,7 +11,7 @@ from urllib.parse import unquote
 import pytest
 
 from swarmlet.api.errors import Unavailable
-from swarmlet.lab import containers, example
+from swarmlet.lab import cluster, containers, example
 from tests.mockengine import MockEngine, Request, mock_engine
 
 
@@ -66,3 +68,35 @@ def test_image_of_the_example_is_made_where_the_engine_lacks_it(
     assert example.image() == example.IMAGE
 
     assert b"bin/busybox" in made[0]
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_an_engine_is_chosen_only_if_the_bridge_of_its_new_network_appears_here(
+    engine: MockEngine, monkeypatch: pytest.MonkeyPatch, is_reachable: bool
+) -> None:
+    interfaces, lines = [(1, "lo"), (2, "docker0")], list[str]()
+
+    def create(request: Request) -> None:
+        network = json.loads(request.body)
+        if is_reachable:
+            interfaces.append((3, network["Options"]["com.docker.network.bridge.name"]))
+        engine.answers[f"DELETE /networks/{network['Name']}"] = lambda request: request.say(204, b"")
+        request.say(201, {"Id": "new"})
+
+    engine.answers["POST /networks/create"] = create
+    monkeypatch.setattr(socket, "if_nameindex", lambda: interfaces)
+
+    assert cluster.chosen_runtime("auto", lines.append) == ("docker" if is_reachable else "process")
+    assert cluster.chosen_runtime("docker", lines.append) == "docker"
+
+    beginnings = [line.partition(":")[0] for line in lines]
+    assert beginnings == ([] if is_reachable else ["Tasks run as processes", "WARNING"])
+    assert sum(request.startswith("DELETE") for request in engine.asked) == 2
+
+
+def test_an_engine_that_makes_no_network_is_not_chosen_and_its_reason_is_shown(engine: MockEngine) -> None:
+    engine.answers["POST /networks/create"] = lambda request: request.refuse(500, "no free address pool")
+    lines: list[str] = []
+
+    assert cluster.chosen_runtime("auto", lines.append) == "process"
+    assert len(lines) == 1 and "no free address pool" in lines[0]
