@@ -1,8 +1,8 @@
 """Asks a registry for an image's digest and platforms, with the HTTP API of the distribution project.
 
 Reads one manifest and, if it is for a single platform, the configuration that it names. The caller's
-credentials are sent only if the registry asks for them, to it or to the token service that it names. They
-are never part of an error.
+credentials are sent only if the registry asks for them, to it or to the token service that it names, and
+never to a registry that it redirects to. They are never part of an error.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import time
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 from urllib.request import getproxies_environment
@@ -303,10 +304,13 @@ class _Registry:
     def _request(self, method: str, path: str) -> requests.Response:
         """Requests a path in the repository, authenticating on a 401. Raises RegistryError unless 200."""
         url = f"{self._endpoint.url}/v2/{self._reference.path}/{path}"
-        response = self._send_request(method, url, self._authorization, headers={"Accept": _ACCEPT})
-        if response.status_code == 401 and not self._authorization:
-            self._authorization = self._authorization_for(response.headers.get("WWW-Authenticate", ""))
-            response = self._send_request(method, url, self._authorization, headers={"Accept": _ACCEPT})
+        send = partial(self._send_request, method, headers={"Accept": _ACCEPT})
+        response = send(url, self._authorization)
+        if response.status_code == 401 and not self._authorization and not self._is_foreign(response):
+            self._authorization = self._authorization_for(response)
+            response = send(url, self._authorization)
+        if response.status_code in (401, 403) and self._is_foreign(response):
+            response = self._request_anonymously(method, response)
         if response.status_code in (401, 403):
             raise RegistryDenied(f"{self._name} denies access to {self._reference}")
         if response.status_code == 404:
@@ -315,10 +319,31 @@ class _Registry:
             raise RegistryError(f"{self._name} answers with status {response.status_code}")
         return response
 
-    def _authorization_for(self, challenge: str) -> str:
-        """Returns the Authorization header that satisfies the challenge; empty if there is none to give."""
+    def _is_foreign(self, response: requests.Response) -> bool:
+        """Whether a redirect has led to another host or port, to which no Authorization header follows."""
+        return bool(self._session.should_strip_auth(self._endpoint.url, response.url))
+
+    def _request_anonymously(self, method: str, refusal: requests.Response) -> requests.Response:
+        """Repeats a request at the registry to which it was redirected, with a token that needs no login.
+
+        Raises RegistryDenied if that is refused.
+        """
+        host = urlsplit(refusal.url).netloc.rpartition("@")[2]
+        if refusal.status_code == 401:
+            with suppress(RegistryDenied):
+                token = replace(self, _name=host, _credentials=NOBODY)._authorization_for(refusal)
+                response = self._send_request(method, refusal.url, token, headers={"Accept": _ACCEPT})
+                if response.status_code not in (401, 403):
+                    return response
+        raise RegistryDenied(
+            f"{self._name} redirects to {host}, which denies access to {self._reference}. A login goes only "
+            f"to its own registry, so use the image's name at {host}"
+        )
+
+    def _authorization_for(self, refusal: requests.Response) -> str:
+        """Returns the Authorization header that satisfies its challenge; empty if there is none to give."""
         given = self._credentials
-        challenges = _challenges(challenge)
+        challenges = _challenges(refusal.headers.get("WWW-Authenticate", ""))
         if given.registry_token and "bearer" in challenges:
             if not _TOKEN.fullmatch(given.registry_token):
                 raise RegistryError(f"the token for {self._name} has characters that no token has")

@@ -7,6 +7,7 @@ import json
 import socket
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
 from ipaddress import ip_address
 from pathlib import Path
@@ -14,7 +15,14 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from swarmlet.registry.distribution import DOCUMENT_BYTES_MAX, NOBODY, Credentials, RegistryError, look_up
+from swarmlet.registry.distribution import (
+    DOCUMENT_BYTES_MAX,
+    NOBODY,
+    Credentials,
+    RegistryDenied,
+    RegistryError,
+    look_up,
+)
 from swarmlet.registry.endpoints import Endpoint, endpoints
 from swarmlet.registry.reference import ImageReference
 from swarmlet.util import enginesettings
@@ -342,3 +350,65 @@ def test_a_loopback_registrys_token_service_on_another_host_needs_verified_tls_f
             assert logins == []
         else:
             assert look_up(image, credentials).digest == DIGEST
+
+
+@contextmanager
+def token_registry(token: str, *, is_public: bool, redirect: str = "") -> Iterator[tuple[str, list[str]]]:
+    """Yields a registry that wants its own token, and all authorizations and bodies that it gets."""
+    received: list[str] = []
+
+    def response(path: str, request: BaseHTTPRequestHandler) -> Answer:
+        authorization = request.headers["Authorization"]
+        body = request.rfile.read(int(request.headers["Content-Length"] or 0)).decode()
+        received.extend(filter(None, (authorization, body)))
+        if path.startswith("/token"):
+            is_allowed = is_public or authorization or body
+            return (200, {}, json.dumps({"token": token}).encode()) if is_allowed else (401, {}, b"")
+        if token and authorization != f"Bearer {token}":
+            return 401, {"WWW-Authenticate": f'Bearer realm="http://{request.headers["Host"]}/token"'}, b""
+        if redirect:
+            return 307, {"Location": f"http://{redirect}{path}"}, b""
+        return 200, {"Docker-Content-Digest": DIGEST}, LIST
+
+    with answering(response) as address:
+        yield address, received
+
+
+LOGINS = [Credentials("web", PASSWORD), Credentials(identity_token="kept")]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("known_digest", ["", DIGEST], ids=["GET", "HEAD"])
+@pytest.mark.parametrize(
+    ("credentials", "front_token"),
+    [
+        *((login, "") for login in (NOBODY, *LOGINS, Credentials(registry_token="front"))),
+        *((login, "front") for login in (*LOGINS, Credentials(registry_token="front"))),
+    ],
+)
+def test_a_registry_to_which_another_redirects_gets_only_its_own_token(
+    credentials: Credentials, front_token: str, known_digest: str
+) -> None:
+    with (
+        token_registry("target", is_public=True) as (target, received),
+        token_registry(front_token, is_public=False, redirect=target) as (front, _),
+    ):
+        image = look_up(ImageReference.parse(f"{front}/web"), credentials, known_digest=known_digest)
+
+    assert (image.digest, received) == (DIGEST, ["Bearer target"])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("credentials", LOGINS)
+def test_a_private_image_behind_a_redirect_gets_no_login_and_advice_that_works(
+    credentials: Credentials,
+) -> None:
+    with (
+        token_registry("target", is_public=False) as (target, received),
+        token_registry("", is_public=False, redirect=target) as (front, _),
+    ):
+        with pytest.raises(RegistryDenied, match=f"use the image's name at {target}"):
+            look_up(ImageReference.parse(f"{front}/web"), credentials)
+
+        assert received == []
+        assert look_up(ImageReference.parse(f"{target}/web"), credentials).digest == DIGEST
