@@ -1,4 +1,4 @@
-"""Recognizes engines that speak Docker's API, but cannot do all that tasks need: Podman and rootless ones."""
+"""Recognizes engines with Docker's API that cannot do all that tasks need: Podman, rootless and old ones."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ from swarmlet.runtime.docker.api.connection import (
     agreed_version,
     unavailable,
 )
+
+ZSTD_ENGINE_MIN, ZSTD_API_MIN = 23, (1, 42)
+"""The first engine that unpacks layers in zstd, and the version of its API."""
+ZSTD_ADVICE = f"they need Engine {ZSTD_ENGINE_MIN} or newer, which Debian 13 and Docker's own packages have"
 
 _PODMAN = (
     "the engine is Podman, which cannot use Swarmlet's network driver and reports health checks differently"

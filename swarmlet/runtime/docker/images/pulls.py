@@ -19,6 +19,7 @@ from swarmlet.registry.pinning import LOGIN_ADVICE, RATE_LIMIT
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
+from swarmlet.runtime.docker.support import ZSTD_ADVICE, ZSTD_API_MIN
 from swarmlet.util.task_set import first_of
 
 _ID = re.compile(r"sha256:[0-9a-f]{64}")
@@ -124,6 +125,9 @@ class Images:
             pulls.reason = ""
         except EngineRefused as error:
             pulls.reason = str(error)
+            # An old engine takes such a layer for an uncompressed one.
+            if "invalid tar header" in pulls.reason and await self._engine.version() < ZSTD_API_MIN:
+                pulls.reason += f"; the image probably has zstd layers, and {ZSTD_ADVICE}"
             if _now() - begun > _SLOW_SECONDS:
                 pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
         pulls.begun = begun
