@@ -23,7 +23,7 @@ from swarmlet.install import host, requirements
 from swarmlet.install.host import DOCKER_SOCKET, SEARCH_PATH, SETTINGS, DaemonFlags
 from swarmlet.rules.nodes.memory import ENABLE_LIMITS_ADVICE
 from swarmlet.runtime.docker.api.connection import EngineUnusable
-from swarmlet.runtime.docker.support import examine
+from swarmlet.runtime.docker.support import ZSTD_ADVICE, ZSTD_ENGINE_MIN, examine
 from swarmlet.runtime.engine_address import DEFAULT_URL, socket_path
 from swarmlet.util import syscalls
 
@@ -31,7 +31,9 @@ ENGINE_SETTINGS = Path("/etc/docker/daemon.json")
 _MODULES = {
     "vxlan": "overlay networks and the routing mesh will not work",
     "ip_vs": "nftables will balance services",
+    "br_netfilter": "the engine may fail to make the bridge through which tasks reach the outside",
 }
+_INSTALL_COMMANDS = ("apt-get install", "dnf install", "zypper install", "pacman -S", "apk add")
 _AS_PROCESSES = f"to run tasks as processes instead, add --runtime=process to {SETTINGS}"
 
 
@@ -81,9 +83,12 @@ def check_kernel() -> list[str]:
     if Path("/lib/modules", release).is_dir():
         for name, effect in _MODULES.items():
             if not Path("/sys/module", name).exists() and not host.succeeds("modprobe", "--dry-run", name):
-                warnings.append(f"the kernel has no module {name}: {effect}")
-    if not _is_installed("nft") and not _is_installed("iptables"):
-        warnings.append("neither nftables nor iptables is installed: overlay networks will not work")
+                warnings.append(f"the kernel has no module {name}: {effect}{_module_advice(name)}")
+    if not _is_installed("nft"):
+        effect = "overlay networks will not work"
+        if _is_installed("iptables"):
+            effect = "overlay networks will lack their packet filter and IPv6 service addresses"
+        warnings.append(f"nftables is not installed, so {effect}: {_package_advice('nftables')}")
     return warnings
 
 
@@ -137,6 +142,9 @@ def check_engine(flags: DaemonFlags, url: str) -> Engine:
         engine.warnings.append(
             'the engine is in a Docker swarm: run "docker swarm leave" before this host joins one of Swarmlet'
         )
+    version = str(info.get("ServerVersion"))
+    if not unsupported and (major := version.partition(".")[0]).isdecimal() and int(major) < ZSTD_ENGINE_MIN:
+        engine.warnings.append(f"Docker Engine {version} cannot pull images with zstd layers: {ZSTD_ADVICE}")
     return engine
 
 
@@ -158,6 +166,24 @@ def check_engine_can_move(flags: DaemonFlags, engine: Engine) -> None:
             f"--as-docker needs an engine that gets {DOCKER_SOCKET} from the unit docker.socket: start "
             f'dockerd with "-H fd://" in place of that path, also in "hosts" of {ENGINE_SETTINGS}'
         )
+
+
+def _module_advice(name: str) -> str:
+    """Returns a sentence on where to get a kernel module, to append; empty if that is not known."""
+    # Red Hat's family has moved it there in release 10. The package may bring a newer kernel.
+    if name == "br_netfilter" and _install_command() == "dnf install":
+        return f". To get it, {_package_advice('kernel-modules-extra')} and reboot"
+    return ""
+
+
+def _package_advice(package: str) -> str:
+    command = _install_command()
+    return f'run "{command} {package}"' if command else f"install the package {package}"
+
+
+def _install_command() -> str:
+    """Returns the command of this host's package manager that installs a package; empty if unknown."""
+    return next((command for command in _INSTALL_COMMANDS if _is_installed(command.split()[0])), "")
 
 
 def _listener_pid(path: Path) -> int:

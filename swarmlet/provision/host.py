@@ -35,6 +35,13 @@ _LOCK = threading.Lock()
 """Hosts are installed in parallel, and their wheels are made only once."""
 _LOGIN = "sh -c 'echo; echo $(id -u) $(id -un) $SSH_CONNECTION'"
 
+_PYTHON_COMMANDS = {
+    "Ubuntu|Mint|Pop!_OS": "add-apt-repository ppa:deadsnakes/ppa && apt-get install python3.12-venv",
+    r"(Red Hat|Rocky|Alma|Oracle|CentOS)\D+[89]|Amazon Linux 2023": "dnf install python3.12",
+    "SUSE": "zypper install python311",
+}
+"""What installs a newer Python beside the system's own, by a pattern for the distribution's name."""
+
 
 class StepFailed(CliError):
     """A step has failed. The message names the host, the step and the remedy."""
@@ -173,11 +180,8 @@ class Host:
         """Raises StepFailed unless the checked host has a Python for Swarmlet, or apt can install one."""
         with self.step("check the host"):
             if "old_python" in self._facts:
-                raise Refused(
-                    f"the Python of {self._facts['distribution'] or 'its system'} is older than 3.11. "
-                    "Use Debian 13, Ubuntu 24.04 or newer, or install a newer Python beside it. On Ubuntu: "
-                    '"add-apt-repository ppa:deadsnakes/ppa && apt-get install python3.12-venv"'
-                )
+                name = self._facts["distribution"] or "its system"
+                raise Refused(f"the Python of {name} is older than 3.11. {_python_advice(name)}")
             if not self._facts.get("venv") and not self._facts.get("apt"):
                 raise CliError("it has no Python 3.11 or newer with venv: install one")
 
@@ -327,8 +331,9 @@ class Host:
 
     def _run(self, *words: str) -> dict[str, str]:
         """Runs a step of bootstrap.sh on the host, and returns its reported values. Raises CliError."""
-        script = (resources.files("swarmlet.install") / "files/bootstrap.sh").read_bytes()
-        done = self._execute(["sh", "-s", *words], script)
+        # As text, which undoes the line ends of a copy that was made on Windows.
+        script = (resources.files("swarmlet.install") / "files/bootstrap.sh").read_text()
+        done = self._execute(["sh", "-s", *words], script.encode())
         for line in done.errors.splitlines():
             if line.startswith("WARNING: "):
                 self.say(line)
@@ -352,6 +357,14 @@ def hosts_from(texts: Iterable[str]) -> list[Host]:
                 f'unable to parse host "{destination.url}": want [user@]host[:port], without a path'
             )
     return [Host(destination) for destination in destinations.values()]
+
+
+def _python_advice(distribution: str) -> str:
+    """Returns how a host gets a Python that is new enough."""
+    for pattern, command in _PYTHON_COMMANDS.items():
+        if re.search(pattern, distribution):
+            return f'Install a newer one beside it with "{command}", or use a newer system'
+    return "Use a newer system, such as Debian 13, or install a newer Python beside it"
 
 
 class _Release(NamedTuple):

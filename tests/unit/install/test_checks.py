@@ -57,6 +57,52 @@ async def test_an_engine_that_cannot_limit_memory_is_warned_of_and_described(eng
     assert description.engine.ignores_memory_limits != can_limit
 
 
+@pytest.mark.parametrize(
+    ("version", "is_warned"), [("20.10.24+dfsg1", True), ("23.0.0", False), ("29.7.2", False), ("dev", False)]
+)
+def test_an_engine_that_cannot_pull_zstd_is_only_warned_of(engine, version, is_warned):
+    engine.info["ServerVersion"] = version
+
+    warnings = checks.check_engine(FLAGS, engine.url).warnings
+
+    assert ["zstd" in warning and "Debian 13" in warning for warning in warnings] == [True] * is_warned
+
+
+def kernel_warnings(monkeypatch, programs, missing_module=""):
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "is_dir", lambda _: True)
+        patch.setattr(Path, "exists", lambda _: False)
+        patch.setattr(checks.host, "succeeds", lambda *words: words[-1] != missing_module)
+        patch.setattr(checks, "_is_installed", lambda name: name in programs)
+        return checks.check_kernel()
+
+
+def test_a_complete_host_gets_no_warning(monkeypatch):
+    assert kernel_warnings(monkeypatch, {"nft", "dnf"}) == []
+
+
+@pytest.mark.parametrize(
+    ("programs", "ending"),
+    [
+        ({"iptables", "dnf"}, 'IPv6 service addresses: run "dnf install nftables"'),
+        ({"iptables", "apt-get"}, 'IPv6 service addresses: run "apt-get install nftables"'),
+        (set(), "will not work: install the package nftables"),
+    ],
+)
+def test_missing_nftables_is_named_with_the_hosts_package_manager(monkeypatch, programs, ending):
+    (warning,) = kernel_warnings(monkeypatch, programs)
+
+    assert warning.endswith(ending)
+
+
+@pytest.mark.parametrize("package_manager", ["dnf", "apt-get"])
+def test_missing_br_netfilter_is_named_and_its_package_only_where_that_exists(monkeypatch, package_manager):
+    (warning,) = kernel_warnings(monkeypatch, {"nft", package_manager}, "br_netfilter")
+
+    assert "no module br_netfilter" in warning
+    assert ("kernel-modules-extra" in warning) is (package_manager == "dnf")
+
+
 def test_the_snaps_engine_is_refused_unless_the_host_is_a_node_already(engine, tmp_path):
     engine.info["DockerRootDir"] = "/var/snap/docker/common/var-lib-docker"
     flags = replace(FLAGS, state_dir=tmp_path)
@@ -89,6 +135,7 @@ async def test_a_node_on_an_unsupported_engine_offers_no_overlays_and_says_why(e
 
 
 def test_only_an_engine_with_the_backend_nftables_needs_forwarding_turned_on(engine):
+    engine.info["ServerVersion"] = "28.5.2"
     assert checks.check_engine(FLAGS, engine.url) == checks.Engine(engine.info)
 
     checks.ENGINE_SETTINGS.write_text('{"firewall-backend": "nftables"}')
