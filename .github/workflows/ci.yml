@@ -1,4 +1,4 @@
-# The jobs together run what `.ci/run` runs without arguments.
+# `quick-tier` and `suites` together run what `.ci/run` runs without arguments. The others are a new user's first steps.
 name: CI
 
 on:
@@ -36,3 +36,46 @@ jobs:
     uses: ./.github/workflows/job.yml
     with:
       command: bash .ci/run --rest ${{ matrix.suites }}
+  # As the runner's own user, who is not root, and is in the group docker.
+  demo:
+    strategy:
+      fail-fast: false
+      matrix:
+        # Ubuntu's own, the oldest that is supported, and the newest release.
+        python: [system, "3.11", "3.x"]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - if: matrix.python != 'system'
+        uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+          check-latest: true
+      - name: Run the demo as README.md has it
+        run: |
+          demo=$(grep -m 1 '&& .venv/bin/swarmlet lab demo$' README.md)
+          bash -c "$demo"
+      - name: Run it as on a computer without Docker
+        run: .venv/bin/swarmlet lab demo --runtime process
+  macos-client:
+    runs-on: macos-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.x"
+      - run: python3 -m venv .venv && .venv/bin/pip install -q -e .
+      - name: Start the client, and load the commands that a laptop needs
+        run: |
+          .venv/bin/swarmlet --version
+          for command in 'swarm init' 'node add' 'service create' 'stack deploy' 'compose up' 'lab up'; do
+            bash -c ".venv/bin/swarmlet $command --help"
+          done
