@@ -37,14 +37,14 @@ def test_a_release_that_never_listens_stops_after_one_container(laptop):
 
 
 @pytest.mark.slow
-def test_an_update_waits_for_a_container_of_another_user_to_accept_its_probe(laptop):
+def test_an_update_waits_for_a_container_of_another_user_to_listen(laptop):
     laptop.up()
-    server = f"sleep $DELAY; exec httpd -f -vv -p {example.TARGET_PORT} -h /tmp"
+    server = f"sleep $DELAY; exec httpd -f -p {example.TARGET_PORT} -h /tmp"
     laptop.create("web", *PUBLISH, "--user", "100", "--env", "DELAY=0", example.image(), "sh", "-c", server)
 
     output = laptop.swarmlet("service", "update", "--env-add", "DELAY=3", "web", errors=True)
 
-    assert "nothing accepts connections on port 8000" in output and "Warning" not in output
+    assert "nothing accepts connections on port 8000" in output and "no port check" not in output
 
 
 @pytest.mark.slow

@@ -17,7 +17,8 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import hostnames
 from swarmlet.rules.services.port_targets import IN_USE_ON_HOST
-from swarmlet.rules.tasks.closed_ports import describe_abandoned
+from swarmlet.rules.services.readiness import lacks_port_check
+from swarmlet.rules.tasks.closed_ports import describe_abandoned, describe_unchecked
 from swarmlet.rules.tasks.task_errors import format_failures, together
 from swarmlet.util.backoff import Backoff
 
@@ -146,13 +147,15 @@ class PortWaiter:
 
 
 def readiness_warnings(tasks: Iterable[tuple[str, pb.Task]]) -> list[str]:
-    """Returns warnings for the named tasks that are not ready, or have moved to another port."""
+    """Returns warnings for named tasks that are not ready, have moved to another port, or get no check."""
     reasons = []
     for name, task in tasks:
         if is_running(task) and has_closed_port(task):
             reasons.append((name, f"not ready: {task.status.not_ready.reason}"))
         elif task.status.observed_ports.abandoned:
             reasons.append((name, describe_abandoned(task.status.observed_ports)))
+        elif lacks_port_check(task):
+            reasons.append((name, describe_unchecked(task.status.port_check_error)))
     return [f"Warning: {line}" for line in format_failures(together(reasons)).splitlines()]
 
 

@@ -109,9 +109,10 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
 
 
 def _bound_readiness(status: pb.TaskStatus) -> None:
-    """Truncates the status's readiness reason and port lists, and drops invalid port numbers."""
+    """Truncates the status's readiness texts and port lists, and drops invalid port numbers."""
     if status.HasField("not_ready"):
         status.not_ready.reason = status.not_ready.reason[:TEXT_LENGTH_MAX]
+    status.port_check_error = status.port_check_error[:TEXT_LENGTH_MAX]
     observed = status.observed_ports
     # Other nodes are told to check these ports.
     for ports in filter(

@@ -41,6 +41,13 @@ def published_ports(endpoint: pb.EndpointSpec) -> set[int]:
     return {port.target_port for port in _tcp_ports(endpoint)}
 
 
+def lacks_port_check(task: pb.Task) -> bool:
+    """Whether the task has ports that should be checked, and its node cannot do that."""
+    if not task.status.port_check_error or task.expected_ports.is_disabled:
+        return False
+    return bool(published_ports(task.endpoint.spec) or routed_ports(task))
+
+
 def start_period_seconds(task: pb.Task) -> float:
     """Returns the start period of the health check in the task's spec; 0 if it sets none."""
     return task.spec.container_spec.healthcheck.start_period_ns / 1e9

@@ -62,6 +62,14 @@ def describe_abandoned(observed: pb.ObservedPorts) -> str:
     return f"listens on {listening}, and no longer on {abandoned}, which other tasks have called"
 
 
+def describe_unchecked(reason: str) -> str:
+    """Describes a task whose node cannot observe its sockets."""
+    return (
+        f"no port check ({reason}), so updates do not wait until it listens. "
+        "A health check makes them wait, and --no-port-check ends this warning"
+    )
+
+
 def named_ports(ports: Collection[int]) -> str:
     """Returns a text like "ports 80, 443"."""
     return f"{plural(len(ports), 'port')} {', '.join(map(str, sorted(ports)))}"

@@ -1,5 +1,6 @@
 """The check of one port, against the sockets of the real kernel."""
 
+import os
 import socket
 import struct
 from contextlib import ExitStack
@@ -10,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from swarmlet.agent.ports.check import STALL_SECONDS, PortCheck, PortState
-from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
+from swarmlet.agent.ports.sockets import TaskSockets, UnprivilegedSockets, open_sockets
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netlink.listeners import SocketTable
@@ -26,12 +27,17 @@ def listener():
         yield listening
 
 
-@pytest.fixture(params=["sock_diag", "procfs"])
+@pytest.fixture(params=["sock_diag", "procfs", "unprivileged"])
 async def sockets(request, monkeypatch):
     if request.param == "procfs":
         monkeypatch.setattr(SocketTable, "listeners", Mock(side_effect=FileNotFoundError("no tcp_diag")))
+    opened = TaskSockets(pb.Task(), OWN_NAMESPACE, ADDRESS)
+    if request.param == "unprivileged":
+        # This process stands for the container, whose id must be in its list of mounts.
+        container = pb.ContainerStatus(container_id="proc", pid=os.getpid())
+        task = pb.Task(networks_attachments=[{"addresses": [f"{ADDRESS}/8"]}])
+        opened = UnprivilegedSockets(task, Path("forbidden"), container, ADDRESS)
     with ExitStack() as files:
-        opened = TaskSockets(pb.Task(), OWN_NAMESPACE, ADDRESS)
         await opened.open(files)
         yield opened
 

@@ -79,3 +79,27 @@ def test_findings_unrelated_to_published_ports_are_ignored(daemon: FakeDaemon) -
 def test_a_service_that_publishes_nothing_asks_no_node(daemon: FakeDaemon) -> None:
     assert daemon.run("service", "create", "-q", "nginx").exit_code == 0
     assert not daemon.asked(pb.DiagnoseNetworksRequest)
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "is_disabled", "is_warned"),
+    [
+        ({"ports": [{"target_port": 80}]}, False, True),
+        ({"routes": [{"target_port": 80}]}, False, True),
+        ({"ports": [{"target_port": 80}]}, True, False),
+        ({"ports": [{"target_port": 53, "protocol": pb.PORT_PROTOCOL_UDP}]}, False, False),
+        ({}, False, False),
+    ],
+)
+def test_an_impossible_port_check_is_a_warning_only_if_it_has_ports_to_check(
+    endpoint: dict[str, object], is_disabled: bool, is_warned: bool
+) -> None:
+    unchecked = task(1)
+    unchecked.MergeFrom(pb.Task(endpoint={"spec": endpoint}, expected_ports={"is_disabled": is_disabled}))
+    unchecked.status.port_check_error = "it is hidden"
+
+    warnings = published_ports.readiness_warnings([("web.1", unchecked)])
+
+    assert [text.partition(",")[0] for text in warnings] == [
+        "Warning: web.1: no port check (it is hidden)"
+    ] * is_warned
