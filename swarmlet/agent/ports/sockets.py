@@ -64,7 +64,7 @@ async def open_sockets(task: pb.Task, controller: TaskController) -> AsyncIterat
 
 
 class TaskSockets:
-    """The sockets of one task. A process shares the daemon's namespace, and has `own_address` there."""
+    """The sockets of one task. With `own_address`, it is reached there from the daemon's namespace."""
 
     def __init__(self, task: pb.Task, namespace: Path, own_address: str) -> None:
         self._task_id = task.id
@@ -119,7 +119,7 @@ class TaskSockets:
     def listeners(self) -> list[SocketEntry]:
         """Returns all listeners of the task's programs, also those that clients cannot reach."""
         entries = self._table.listeners()
-        if self._own_address:
+        if self._namespace == OWN_NAMESPACE:
             # Which process has a listener on a common address is unknown.
             return [
                 entry
@@ -134,11 +134,9 @@ class TaskSockets:
         entries = await self._in_namespace(
             lambda: sockets_at({("udp", port) for port in ports}, self._tables)
         )
-        return {
-            entry.number
-            for entry in entries
-            if (entry.overlaps(self._own_address) if self._own_address else not entry.address.is_loopback)
-        }
+        if self._namespace == OWN_NAMESPACE:
+            return {entry.number for entry in entries if entry.overlaps(self._own_address)}
+        return {entry.number for entry in entries if not entry.address.is_loopback}
 
     async def connect(self, port: int) -> Probe | None:
         """Opens a connection and ends its output at once. Returns None if that fails; else call `finish`.
@@ -146,7 +144,10 @@ class TaskSockets:
         The connection stays in the accept queue until the program takes it. The end of output also queues it
         on a listener with TCP_DEFER_ACCEPT, and keeps no worker waiting for a request.
         """
-        host = self._probe_host(port)
+        host = self._addresses(port)[0]
+        if not self._own_address and (listener := self.listener(port)):
+            # On a node without overlays, the container lacks the task's addresses.
+            host = "127.0.0.1" if listener.host in WILDCARDS else listener.host
         with suppress(OSError, NotFound), ExitStack() as opened:
             connection = await self._in_namespace(lambda: opened.enter_context(socket.socket()))
             connection.setblocking(False)
@@ -245,13 +246,6 @@ class TaskSockets:
         while self._probes:
             self._probes.popitem()[1].close()
 
-    def _probe_host(self, port: int) -> str:
-        """Returns the IP address to which a probe of `port` connects."""
-        if not self._own_address and (listener := self.listener(port)):
-            # On a node without overlays, the container lacks the task's addresses.
-            return "127.0.0.1" if listener.host in WILDCARDS else listener.host
-        return self._addresses(port)[0]
-
     def _addresses(self, port: int) -> Sequence[str]:
         """Returns the task's IP addresses at which to look for a listener on `port`."""
         if self._own_address:
@@ -261,7 +255,7 @@ class TaskSockets:
         return self._ipv4 or [_UNBOUND_ADDRESS]
 
     async def _in_namespace(self, work: Callable[[], T]) -> T:
-        """Calls `work` in a thread, inside the task's network namespace."""
+        """Calls `work` in a thread: inside the task's network namespace, unless it has `own_address`."""
 
         def run() -> T:
             with closing(Namespace(self._namespace)) as namespace:
@@ -273,16 +267,15 @@ class TaskSockets:
 class UnprivilegedSockets(TaskSockets):
     """The sockets of a container whose namespace the daemon may not enter.
 
-    They are read from /proc, and probes go to `host_address`, like the clients of published ports. Such a
-    daemon has no overlays, so the task calls no service.
+    They are read from /proc. Such a daemon has no overlays, so the clients of published ports go to
+    `host_address`, and so do lookups and probes.
     """
 
     def __init__(
         self, task: pb.Task, namespace: Path, container: pb.ContainerStatus, host_address: str
     ) -> None:
-        super().__init__(task, namespace, "")
+        super().__init__(task, namespace, host_address or _UNBOUND_ADDRESS)
         self._container = container
-        self._host_address = host_address
 
     def _open_files(self, files: ExitStack) -> None:
         self._tables = tables_of(self._container.container_id, self._container.pid)
@@ -292,15 +285,5 @@ class UnprivilegedSockets(TaskSockets):
             raise NotFound(f"process {self._container.pid} has ended") from None
 
     async def connect(self, port: int) -> Probe | None:
-        # An empty address would mean the daemon's own host.
-        return await super().connect(port) if self._host_address else None
-
-    def connection_counts(self) -> tuple[int, int]:
-        return 0, 0
-
-    def _probe_host(self, port: int) -> str:
-        return self._host_address
-
-    async def _in_namespace(self, work: Callable[[], T]) -> T:
-        """Calls `work` in a thread, but in the daemon's namespace."""
-        return await run_to_completion(asyncio.to_thread(work))
+        # That address would lead to the daemon's own host.
+        return None if self._own_address == _UNBOUND_ADDRESS else await super().connect(port)

@@ -33,13 +33,18 @@ async def sockets(request, monkeypatch):
         monkeypatch.setattr(SocketTable, "listeners", Mock(side_effect=FileNotFoundError("no tcp_diag")))
     opened = TaskSockets(pb.Task(), OWN_NAMESPACE, ADDRESS)
     if request.param == "unprivileged":
-        # This process stands for the container, whose id must be in its list of mounts.
-        container = pb.ContainerStatus(container_id="proc", pid=os.getpid())
-        task = pb.Task(networks_attachments=[{"addresses": [f"{ADDRESS}/8"]}])
-        opened = UnprivilegedSockets(task, Path("forbidden"), container, ADDRESS)
+        opened = unprivileged_sockets(ADDRESS)
     with ExitStack() as files:
         await opened.open(files)
         yield opened
+
+
+def unprivileged_sockets(host_address):
+    # This process stands for the container, whose id must be in its list of mounts.
+    container = pb.ContainerStatus(container_id="proc", pid=os.getpid())
+    # Without overlays, a container lacks the addresses of its task.
+    task = pb.Task(networks_attachments=[{"addresses": ["10.0.0.5/24"]}])
+    return UnprivilegedSockets(task, Path("forbidden"), container, host_address)
 
 
 def poller(sockets, listener, *, needs_probe=True):
@@ -128,3 +133,14 @@ async def test_a_container_on_the_network_of_its_host_is_not_observed():
     with pytest.raises(FailedPrecondition, match="network of its host"):
         async with open_sockets(pb.Task(), controller):
             pass
+
+
+async def test_without_root_a_container_that_has_no_address_is_observed_but_not_probed(listener):
+    sockets = unprivileged_sockets("")
+    with socket.create_server(("0.0.0.0", 0)) as server, ExitStack() as files:
+        await sockets.open(files)
+
+        assert await poller(sockets, server)() is PortState.OPEN
+        assert await poller(sockets, listener)() is PortState.CLOSED
+        assert sockets.listener(server.getsockname()[1]).queue_length == 0
+        assert listener.getsockname() in [(entry.host, entry.port) for entry in sockets.listeners()]
