@@ -113,9 +113,10 @@ class ProcfsTable:
         }
 
     def _read_counts(self) -> list[int]:
-        """Returns the number of TCP sockets in each family, and then that of all incoming connections."""
+        """Returns the number of TCP sockets in each family, and then the counters of connections."""
         counts = [int(_content(file).partition(b" inuse ")[2].split()[0]) for file, _ in self._families]
-        return [*counts, int(_content(self._snmp).rpartition(b"\nTcp: ")[2].split()[5])]  # PassiveOpens
+        counters = _content(self._snmp).rpartition(b"\nTcp: ")[2].split()
+        return [*counts, int(counters[5]), int(counters[8])]  # PassiveOpens, CurrEstab
 
     def _read_table(self, table: BinaryIO) -> None:
         """Adds one family's sockets. Listeners come first; the rest matters only if one has a queue."""

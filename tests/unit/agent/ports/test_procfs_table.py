@@ -64,6 +64,25 @@ def test_a_snapshot_is_outdated_only_by_a_change_a_queue_or_its_age(monkeypatch)
     namespaces.scratch(in_a_quiet_namespace)
 
 
+@pytest.mark.root
+def test_a_snapshot_is_outdated_if_a_listener_takes_the_place_of_a_connection():
+    def in_a_quiet_namespace():
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        with ExitStack() as files, socket.socket() as migration:
+            # Connected to itself, since a database's end would be in another namespace.
+            migration.bind(("127.0.0.1", 5432))
+            migration.connect(("127.0.0.1", 5432))
+            table = ProcfsTable(OWN_TABLES, files)
+            table.read()
+
+            migration.close()
+            files.enter_context(socket.create_server(("127.0.0.1", 8000)))
+
+            assert table.is_outdated()
+
+    namespaces.scratch(in_a_quiet_namespace)
+
+
 def test_a_process_that_is_not_the_containers_is_not_read():
     with pytest.raises(FailedPrecondition, match="cannot see the processes"):
         tables_of("c0ffee" * 10, os.getpid())
