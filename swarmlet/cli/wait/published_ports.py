@@ -17,7 +17,7 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import hostnames
 from swarmlet.rules.services.port_targets import IN_USE_ON_HOST
-from swarmlet.rules.services.readiness import lacks_port_check
+from swarmlet.rules.services.readiness import has_health_check, lacks_port_check
 from swarmlet.rules.tasks.closed_ports import describe_abandoned, describe_unchecked
 from swarmlet.rules.tasks.task_errors import format_failures, together
 from swarmlet.util.backoff import Backoff
@@ -57,9 +57,8 @@ class PortWaiter:
     def __init__(
         self, client: Client, service: pb.Service, running_seconds: float, *, awaits_start: bool = False
     ) -> None:
-        check = service.spec.task_template.container_spec.healthcheck.test
         is_first = not (service.HasField("previous_spec") or service.update_status.state)
-        has_check = check[:1] not in ([], ["NONE"])
+        has_check = has_health_check(service.spec.task_template)
         self._awaits_start = (awaits_start or is_first) and not (has_check or service.spec.no_port_check)
         self.is_starting = False
         """Whether the program is waited for, since it listens on none of its ports."""

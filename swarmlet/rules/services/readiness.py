@@ -42,10 +42,14 @@ def published_ports(endpoint: pb.EndpointSpec) -> set[int]:
 
 
 def lacks_port_check(task: pb.Task) -> bool:
-    """Whether the task has ports that should be checked, and its node cannot do that."""
-    if not task.status.port_check_error or task.expected_ports.is_disabled:
+    """Whether the task has ports that its node cannot check, and no health check to stand in for that."""
+    if not task.status.port_check_error or task.expected_ports.is_disabled or has_health_check(task.spec):
         return False
     return bool(published_ports(task.endpoint.spec) or routed_ports(task))
+
+
+def has_health_check(spec: pb.TaskSpec) -> bool:
+    return spec.container_spec.healthcheck.test[:1] not in ([], ["NONE"])
 
 
 def start_period_seconds(task: pb.Task) -> float:

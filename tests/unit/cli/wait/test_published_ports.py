@@ -103,3 +103,15 @@ def test_an_impossible_port_check_is_a_warning_only_if_it_has_ports_to_check(
     assert [text.partition(",")[0] for text in warnings] == [
         "Warning: web.1: no port check (it is hidden)"
     ] * is_warned
+
+
+@pytest.mark.parametrize(("command", "is_warned"), [(["CMD", "true"], False), (["NONE"], True)])
+def test_a_health_check_ends_the_warning_of_an_impossible_port_check(
+    command: list[str], is_warned: bool
+) -> None:
+    unchecked = task(1)
+    unchecked.endpoint.spec.ports.add(target_port=80)
+    unchecked.spec.container_spec.healthcheck.test[:] = command
+    unchecked.status.port_check_error = "it uses the network of its host"
+
+    assert bool(published_ports.readiness_warnings([("web.1", unchecked)])) is is_warned
