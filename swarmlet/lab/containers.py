@@ -36,21 +36,21 @@ def why_unreachable() -> str:
     bridge proves nothing: another engine on this machine may have one with the same name and addresses.
     """
     bridge = f"swl{secrets.token_hex(6)}"
-    name, options = f"swarmlet-lab-{bridge}", {"com.docker.network.bridge.name": bridge}
+    name = f"swarmlet-lab-{bridge}"
+    # Other projects or a VPN may have used up the engine's address pools. This subnet is reserved for tests.
+    ipam: Any = {"Config": [{"Subnet": f"198.19.{secrets.randbelow(256)}.{4 * secrets.randbelow(64)}/30"}]}
+    options = {"com.docker.network.bridge.name": bridge, "com.docker.network.bridge.inhibit_ipv4": "true"}
     try:
         with engines.client(engine_url()) as api:
-            api.create_network(name, driver="bridge", options=options, internal=True)
+            api.create_network(name, driver="bridge", options=options, ipam=ipam, internal=True)
             try:
-                is_here = any(interface == bridge for _, interface in socket.if_nameindex())
+                if any(interface == bridge for _, interface in socket.if_nameindex()):
+                    return ""
             finally:
                 api.remove_network(name)
     except SwarmletError as error:
         return f"the engine has failed to make a network for a trial ({error.message})"
-    return (
-        ""
-        if is_here
-        else "the engine's containers are out of reach, as with Docker Desktop or a rootless engine"
-    )
+    return "the engine's containers are out of reach, as with Docker Desktop or a rootless engine"
 
 
 def kill(url: str, node_id: str) -> None:

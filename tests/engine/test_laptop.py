@@ -1,11 +1,11 @@
 """A lab of a user who is not root, beside an engine whose containers are within reach or not."""
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import docker
 import pytest
 
-from swarmlet.lab import example
+from swarmlet.lab import cluster, example
 from tests.engine.laptop import HIDDEN_PROCESSES, OTHER_NETWORK, OTHER_NETWORK_WITH_BRIDGE, laptop_with
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
@@ -34,6 +34,16 @@ def test_a_release_that_never_listens_stops_after_one_container(laptop):
     old, new = errors()
     assert not old and "nothing accepts connections on port 8000" in new
     assert len(laptop.tasks("web", running=False)) == 3
+
+
+@pytest.mark.slow
+def test_an_engine_is_chosen_although_its_address_pools_are_used_up(laptop):
+    with closing(docker.from_env()) as client, ExitStack() as networks:
+        with pytest.raises(docker.errors.APIError, match="address pool"):
+            for number in range(300):
+                networks.callback(client.networks.create(f"project{number}").remove)
+
+        assert cluster.chosen_runtime("auto") == "docker"
 
 
 @pytest.mark.slow
