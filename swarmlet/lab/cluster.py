@@ -42,7 +42,7 @@ from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.layout import Layout, NodeLayout
 from swarmlet.lab.view import AlreadyRunning, ClusterView
 from swarmlet.runtime import tmpfs_owner
-from swarmlet.runtime.engine_address import engine_url
+from swarmlet.runtime.engine_address import engine_url, socket_path
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.transport.addresses import is_ip_address
 from swarmlet.util.files import make_directory
@@ -460,10 +460,13 @@ def chosen_runtime(runtime: str, say: Callable[[str], None] | None = None) -> st
         raise InvalidArgument(f"unknown runtime {runtime!r}; there are auto, docker and process")
     if runtime == "process":
         return runtime
-    no_engine = "" if containers.engine_responds() else f"no Docker Engine answers at {engine_url()}"
+    url = engine_url()
+    no_engine = "" if containers.engine_responds() else f"no Docker Engine answers at {url}"
+    if socket_path(url) is None:
+        no_engine = f"a lab needs an engine's Unix socket, not {url}"
     if runtime == "docker":
         if no_engine:
-            raise FailedPrecondition(f"{no_engine}; start it, or use --runtime process")
+            raise FailedPrecondition(f"{no_engine}; start one here, or use --runtime process")
         if say and (reason := containers.why_unreachable()):
             say(f"WARNING: published ports will not work: {reason}; --runtime process avoids that")
         return runtime

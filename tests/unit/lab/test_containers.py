@@ -100,3 +100,11 @@ def test_an_engine_that_makes_no_network_is_not_chosen_and_its_reason_is_shown(e
 
     assert cluster.chosen_runtime("auto", lines.append) == "process"
     assert len(lines) == 1 and "no free address pool" in lines[0]
+
+
+def test_a_remote_engine_is_not_said_to_be_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DOCKER_HOST", "ssh://server.invalid")
+    lines: list[str] = []
+
+    assert cluster.chosen_runtime("auto", lines.append) == "process"
+    assert lines == ["Tasks run as processes: a lab needs an engine's Unix socket, not ssh://server.invalid"]
