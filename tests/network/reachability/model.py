@@ -200,8 +200,9 @@ class Swarm:
         service, port = self._published_at(probe)
         if not port or port.host_ip not in ("", str(probe.address)):
             return DENIED
-        # The kernel forwards IPv4, through DOCKER-USER. The daemon passes on the rest.
-        is_forwarded = node.has_overlays and probe.address.version == 4
+        # The kernel forwards IPv4 over overlays, through DOCKER-USER. The daemon passes on the rest.
+        has_overlays = all(self.nodes[host].has_overlays for host in (name, *service.nodes))
+        is_forwarded = has_overlays and probe.address.version == 4
         if is_forwarded and node.drops_outside and probe.source == OUTSIDE:
             return DENIED
         if not is_forwarded and not node.has_daemon:
