@@ -50,15 +50,22 @@ async def with_start_address(membership: Membership, config: DaemonConfig) -> Me
     """Returns the membership with the address at which the node starts. Raises as `with_current_address`.
 
     Without flags, that is the host's only address. But at a boot, a tunnel may come later than the daemon. So
-    a node that loses an address of its host must reach another manager from the new one.
+    a node that loses an address of its host must reach another manager from the new one. An only manager has
+    nobody to ask, and remembers the address that it had.
     """
     current = with_current_address(membership, config)
     host = host_of(current.advertise_addr)
-    has_flag = config.advertise_addr or not is_unspecified(host_of(listen_address(membership, config)))
+    has_flag = (
+        config.advertise_addr
+        or current.chosen_interface
+        or not is_unspecified(host_of(listen_address(membership, config)))
+    )
     others = [manager for manager in membership.managers if manager != membership.advertise_addr]
     is_guess = not has_flag and membership.was_local and host != host_of(membership.advertise_addr)
     if is_guess and others and await _source_towards(others) != host:
         return with_data_path(membership, "", config)
+    if is_guess and not others and current.advertise_addr != membership.former_addr:
+        return replace(current, former_addr=membership.advertise_addr)
     return current
 
 
@@ -103,7 +110,7 @@ def _has_lost_address(swarm: SwarmNode) -> bool:
 async def _new_address(swarm: SwarmNode, config: DaemonConfig) -> str:
     """Returns the node's new advertise address; empty if a user chose the old one, or there is no other."""
     membership = swarm.membership
-    if config.advertise_addr or swarm.manager is not None:
+    if config.advertise_addr or membership.chosen_interface or swarm.manager is not None:
         # The address that a restart would choose. The flag may name an interface that has none for a moment.
         with suppress(InvalidArgument):
             address = (await with_start_address(membership, config)).advertise_addr

@@ -266,6 +266,11 @@ class Node:
         if not request.force:
             raise FailedPrecondition(LOCKED)
         response = pb.SwarmLeaveResponse()
+        if len(membership.managers) > 1:
+            response.warnings.append(
+                "this manager was locked, so it left without giving up its vote: the others still count it, "
+                f"permanently unreachable. Demote and remove node {membership.node_id} on one of them"
+            )
         try:
             await clear_host(membership, self._config, self._state, await self._make_runtime(membership))
         except (Unavailable, FailedPrecondition) as error:
@@ -294,7 +299,8 @@ class Node:
             # The others' addresses would only delay this node's agent on its way to its leader.
             membership = replace(before, managers=(address,))
             if advertise_addr:
-                membership = advertise.moved_to(membership, address, self._config.advertise_addr)
+                membership = advertise.moved_to(membership, address)
+                membership = advertise.with_choice(membership, advertise_addr, self._config)
             membership = advertise.with_data_path(membership, request.data_path_addr, self._config)
             self._state.save_membership(membership)
             await self._stop_swarm_node()
@@ -437,13 +443,13 @@ class Node:
         keystore = await asyncio.to_thread(KeyStore.create, self._state, identity, lock)
         try:
             yield keystore
+            assert self.swarm is not None
+            # From now on, a restarted daemon is in the swarm. Identity and addresses may have changed by now.
+            keystore.save(self.swarm.identity)
+            self._state.save_membership(self.swarm.membership)
         except BaseException:
             await run_to_completion(self._stop_and_forget_swarm())
             raise
-        assert self.swarm is not None
-        # From now on, a restarted daemon is in the swarm. Identity and addresses may have changed by now.
-        keystore.save(self.swarm.identity)
-        self._state.save_membership(self.swarm.membership)
 
     async def _make_runtime(self, membership: Membership) -> Runtime:
         """Creates the task runtime. If the choice has changed, first removes the former runtime's tasks."""

@@ -14,6 +14,7 @@ from swarmlet.api.errors import AmbiguousAddress, InvalidArgument
 from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
 from swarmlet.api.networks import ATTACHED_RUNTIME, DATA_PATH_IGNORED, VXLAN_PORT
 from swarmlet.ca.identity import Identity
+from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import Membership
 from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address
@@ -100,11 +101,20 @@ def new_membership(
     listen: str,
 ) -> Membership:
     """Returns the membership, with the addresses that the request has chosen instead of the daemon's."""
-    beside = config.advertise_addr if request.advertise_addr else None
-    membership = Membership(identity.node_id, identity.cluster_id, address, tuple(managers), beside)
+    membership = Membership(identity.node_id, identity.cluster_id, address, tuple(managers))
+    membership = with_choice(membership, request.advertise_addr, config)
     if listen != config.listen_addr:
         membership = replace(membership, listen_addr=listen, listen_beside=config.listen_addr)
     return with_data_path(membership, request.data_path_addr, config)
+
+
+def with_choice(membership: Membership, requested: str, config: DaemonConfig) -> Membership:
+    """Returns the membership with a record of the --advertise-addr that a command has given, if any."""
+    if not requested:
+        return membership
+    interfaces = {name for name, _ in _ipv4_addresses()}
+    interface = next((name for name in (requested, requested.rpartition(":")[0]) if name in interfaces), "")
+    return replace(membership, chosen_beside=config.advertise_addr, chosen_interface=interface)
 
 
 def with_data_path(membership: Membership, requested: str, config: DaemonConfig) -> Membership:
@@ -204,32 +214,43 @@ def unreachable_warning(advertised: str) -> str:
 def with_current_address(membership: Membership, config: DaemonConfig) -> Membership:
     """The membership with the node's present address, according to the daemon's flags.
 
-    An address that a command chose is kept until the daemon is given another --advertise-addr;
+    An address or interface that a command chose is kept until the daemon is given another --advertise-addr;
     without flags the address stays as it was. Raises InvalidArgument for a flag that is not an
     address.
     """
     membership = with_data_path(membership, "", config)
     if membership.chosen_beside == config.advertise_addr:
-        return membership
+        return moved_to(membership, _address_on_chosen_interface(membership))
     try:
         address = advertise_address(config.advertise_addr, listen_address(membership, config))
     except InvalidArgument:
         if config.advertise_addr:
             raise
+        is_back = membership.former_addr and host_of(membership.former_addr) in reachable_addresses()
+        return moved_to(membership, membership.former_addr) if is_back else membership
+    if address == membership.advertise_addr:
         return membership
-    return membership if address == membership.advertise_addr else moved_to(membership, address)
+    return replace(moved_to(membership, address), chosen_beside=None, chosen_interface="")
 
 
-def moved_to(membership: Membership, address: str, chosen_beside: str | None = None) -> Membership:
+def _address_on_chosen_interface(membership: Membership) -> str:
+    """Returns the advertise address, or its interface's new one if a command named that interface."""
+    host, port = split_address(membership.advertise_addr)
+    hosts = [ip for name, ip in _ipv4_addresses() if name == membership.chosen_interface]
+    return join_address(hosts[0], port) if hosts and host not in hosts else membership.advertise_addr
+
+
+def moved_to(membership: Membership, address: str) -> Membership:
     """Returns the membership with a new advertise address, also in its list of managers and its listener."""
     before = membership.advertise_addr
+    if address == before:
+        return membership
     managers = tuple(address if manager == before else manager for manager in membership.managers)
-    if host_of(membership.listen_addr) == host_of(before):
+    is_behind_router = is_here(host_of(before)) and not is_here(host_of(address))
+    if host_of(membership.listen_addr) == host_of(before) and not is_behind_router:
         _, port = split_address(membership.listen_addr)
         membership = replace(membership, listen_addr=join_address(host_of(address), port))
-    return replace(
-        membership, advertise_addr=address, managers=managers, chosen_beside=chosen_beside, was_local=False
-    )
+    return replace(membership, advertise_addr=address, managers=managers, former_addr="", was_local=False)
 
 
 def _address_of_interface(requested: str, port: int, kind: str = "advertise") -> str:

@@ -58,6 +58,10 @@ class Membership:
 
     None: the address follows the daemon's flags.
     """
+    chosen_interface: str = ""
+    """The interface by which that command named the address; empty if it gave an IP address."""
+    former_addr: str = ""
+    """The address that an only manager has left unasked, and returns to if its host has it again."""
     listen_addr: str = ""
     """Where a command has told this node's manager to listen; empty: where the daemon's flag says."""
     listen_beside: str = ""

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -249,6 +249,31 @@ async def test_a_joining_manager_saves_its_membership_before_it_becomes_a_voter(
 
     assert [membership and membership.node_id for membership in at_the_vote] == ["n1"]
     joining.withdraw.assert_not_called()
+    await node.stop()
+
+
+async def test_a_join_that_cannot_save_its_membership_is_undone(tmp_path, monkeypatch):
+    node = a_node_that_joins(tmp_path, monkeypatch, AsyncMock())
+    monkeypatch.setattr(StateDir, "save_membership", Mock(side_effect=OSError("No space left on device")))
+
+    with pytest.raises(OSError, match="No space left"):
+        await node.join(pb.SwarmJoinRequest(remote_address="10.0.0.1:2377"))
+
+    assert node.swarm is None
+    joining.withdraw.assert_called_once()
+    await node.stop()
+
+
+@pytest.mark.parametrize("others", [(), ("10.0.0.2:2377",)])
+async def test_a_locked_manager_that_leaves_warns_if_others_count_its_vote(tmp_path, monkeypatch, others):
+    node = make_node(DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket"))
+    node._locked = Membership("one", "cluster", "10.0.0.1:2377", ("10.0.0.1:2377", *others))
+    monkeypatch.setattr(node, "_make_runtime", AsyncMock())
+    monkeypatch.setattr(lifecycle, "clear_host", AsyncMock())
+
+    response = await node.leave(pb.SwarmLeaveRequest(force=True))
+
+    assert ["Demote and remove node one" in warning for warning in response.warnings] == [True] * len(others)
     await node.stop()
 
 

@@ -19,6 +19,7 @@ from swarmlet.node.host.advertise import (
     exposure_warnings,
     nat_warnings,
     requested_listen_address,
+    with_choice,
     with_current_address,
     with_data_path,
 )
@@ -154,6 +155,49 @@ def test_a_listener_at_the_advertised_address_moves_with_it() -> None:
     listening = replace(BEFORE, listen_addr="10.0.0.1:2400", listen_beside="0.0.0.0:2377")
 
     assert with_current_address(listening, config(advertise="10.0.0.8")).listen_addr == "10.0.0.8:2400"
+
+
+def test_a_listener_stays_on_the_host_when_a_routers_address_is_advertised() -> None:
+    listening = Membership("node", "cluster", "127.0.0.1:2377")
+    listening = replace(listening, listen_addr="127.0.0.1:2377", listen_beside="0.0.0.0:2377")
+
+    moved = with_current_address(listening, config(advertise="192.0.2.10"))
+
+    assert (moved.advertise_addr, moved.listen_addr) == ("192.0.2.10:2377", "127.0.0.1:2377")
+
+
+@pytest.mark.parametrize(
+    ("requested", "later", "expected"),
+    [
+        ("eth1", ["10.0.0.8"], "10.0.0.8:2377"),
+        ("eth1:2377", ["10.0.0.8"], "10.0.0.8:2377"),
+        ("eth1", ["10.0.0.8", "10.0.0.1"], "10.0.0.1:2377"),
+        ("eth1", [], "10.0.0.1:2377"),
+        ("10.0.0.1", ["10.0.0.8"], "10.0.0.1:2377"),
+    ],
+)
+async def test_a_node_follows_the_interface_that_a_command_has_named(monkeypatch, requested, later, expected):
+    addresses = [("eth1", "10.0.0.1")]
+    monkeypatch.setattr("swarmlet.node.host.advertise._ipv4_addresses", lambda: iter(addresses))
+    joined = with_choice(replace(BEFORE, was_local=True), requested, config())
+    addresses[:] = [("eth0", "10.9.0.1"), *(("eth1", address) for address in later)]
+
+    started = await address_watch.with_start_address(joined, config())
+
+    assert started.advertise_addr == expected
+    assert started.chosen_interface == joined.chosen_interface
+
+
+async def test_an_only_manager_returns_to_an_address_that_was_missing_at_one_boot(monkeypatch):
+    lan, tunnel = ("eth0", "10.0.0.1"), ("wg0", "10.9.0.1")
+    membership, advertised = replace(BEFORE, managers=(BEFORE.advertise_addr,)), []
+
+    for addresses in ([tunnel], [tunnel], [tunnel, lan], [tunnel, lan]):
+        monkeypatch.setattr("swarmlet.node.host.advertise._host_addresses", addresses.copy)
+        membership = await address_watch.with_start_address(replace(membership, was_local=True), config())
+        advertised.append(membership.advertise_addr)
+
+    assert advertised == ["10.9.0.1:2377"] * 2 + ["10.0.0.1:2377"] * 2
 
 
 @pytest.mark.parametrize(("source", "expected"), [("", "10.0.0.1:2377"), ("10.0.0.3", "10.0.0.3:2377")])
