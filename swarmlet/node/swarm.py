@@ -96,8 +96,7 @@ class SwarmNode:
             own_authority=lambda: self.manager.certificate_authority if self.manager is not None else None,
             own_signer=lambda: self.manager.sign_own_certificate if self.manager is not None else None,
             session_channel=lambda: self._link.session_channel,
-            # Reports the new certificate to the leader, since a root rotation waits for that.
-            changed=lambda: self.agent.describe_again(),
+            changed=self._identity_changed,
             now=now,
             rng=rng,
         )
@@ -520,15 +519,26 @@ class SwarmNode:
                 return
             except RefusedByLeader as error:
                 log.info("not accepted as a manager", reason=error.message)
-                if manager.raft.node_id in manager.raft.core.members:
-                    # If the group was made anew, this log must be kept. Only a session tells that.
-                    await self._has_had_session.wait()
-                    manager.raft.core.observe_generation(self._leader_generation)
-                manager.stop_rejected()
+                await self._dismiss(manager)
                 return
             except SwarmletError as error:
                 log.warning("not accepted as a manager yet", error=str(error))
             await asyncio.sleep(RETRY_SECONDS)
+
+    async def _dismiss(self, manager: Manager) -> None:
+        """Stops a manager that the leader does not count as a member of the Raft group."""
+        if manager.raft.node_id in manager.raft.core.members:
+            # If the group was made anew, this log must be kept. Only a session tells that.
+            await self._has_had_session.wait()
+            manager.raft.core.observe_generation(self._leader_generation)
+        manager.stop_rejected()
+
+    def _identity_changed(self) -> None:
+        # Reports the new certificate to the leader, since a root rotation waits for that.
+        self.agent.describe_again()
+        if self.manager is not None and self.identity.role == pb.NODE_ROLE_WORKER:
+            # Only a node without a vote gets such a certificate. With it, Raft cannot hear of its removal.
+            self._spawn(self._dismiss(self.manager), "join")
 
     async def _try_join(self, manager: Manager) -> None:
         """Makes one attempt to add this manager to the Raft group, or to update its address there."""

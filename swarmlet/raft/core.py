@@ -65,9 +65,9 @@ class Core(DuringSync, FollowerRole):
             return
         kind = message.WhichOneof("message")
         if kind != "removed" and self._is_stale_generation(sender, message.generation):
-            if self.leads:
-                self._note_contact(sender, message.sender_address)
-                self._send(sender, removed=pb.Removed())
+            # Followers answer too: the old group may know no other manager of the new one.
+            self._note_contact(sender, message.sender_address)
+            self._send(sender, removed=pb.Removed())
             return
         if kind == "request_vote":
             self._on_request_vote(sender, message.term, message.sender_address, message.request_vote)

@@ -261,3 +261,26 @@ async def test_a_removed_manager_discards_its_state_unless_the_swarm_was_recreat
 
         assert other.swarm.manager is None
         assert bool(list(tmp_path.glob("b/raft*/journal"))) == is_recreated
+
+
+@pytest.mark.integration
+async def test_a_manager_that_gets_a_workers_certificate_stops(tmp_path: Path, monkeypatch) -> None:
+    """It has missed its removal from the Raft group, and nobody lets a worker connect to hear of it."""
+    async with running(tmp_path / "a", free_port()) as leader, running(tmp_path / "b", free_port()) as other:
+        made = await leader.init(pb.SwarmInitRequest())
+        join = pb.SwarmJoinRequest(remote_address=made.join_address, token=made.manager_join_token)
+        node_id = (await other.join(join)).node_id
+        await until(lambda: other.swarm.is_connected)
+        monkeypatch.setattr(other.swarm.manager.raft.core, "_on_removed", lambda *_: None)
+        monkeypatch.setattr(other.swarm.manager.raft.core, "_campaign", lambda: None)
+        node = (await leader.control().get_node(pb.GetNodeRequest(reference=node_id))).node
+        spec = pb.NodeSpec(role=pb.NODE_ROLE_WORKER)
+        await leader.control().update_node(
+            pb.UpdateNodeRequest(node_id=node_id, version=node.version.index, spec=spec)
+        )
+        await until(lambda: node_id not in leader.swarm.manager.raft.core.members)
+
+        await other.swarm._renewer.renew()
+
+        await until(lambda: not (tmp_path / "b" / "raft").exists())
+        assert not (tmp_path / "b" / "raft.before").exists()

@@ -164,3 +164,19 @@ def test_a_manager_is_superseded_only_by_a_higher_generation(recovered: Group) -
     recovered.core("b").observe_generation(generation + 1)
     assert recovered.core("b").was_removed
     assert recovered.core("b").was_superseded
+
+
+def test_a_follower_of_the_new_group_tells_the_old_leader_that_it_is_superseded(recovered: Group) -> None:
+    lead_alone(recovered)
+    recovered.core("a").add_learner(pb.RaftMember(node_id="d", address="d"))
+    recovered.talk("ad")
+    recovered.change("a", pb.MembershipChange.ADD, "d")
+    recovered.talk("ad")
+    append = pb.AppendEntries(prev_index=1, prev_term=0, commit_index=1)
+    message = pb.RaftMessage(term=1000, append_entries=append, sender_address="b")
+
+    recovered.receive("b", "d", message.SerializeToString())
+    recovered.players["d"].round()
+    recovered.deliver("d", "b")
+
+    assert recovered.core("b").was_superseded
