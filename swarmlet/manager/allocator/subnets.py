@@ -28,6 +28,13 @@ INGRESS_BLOCK_BITS = 4
 """The ingress network takes at most 1/16 of its pool."""
 CLOUD_PREFIX = 16
 """The usual size of a cloud network."""
+FIRST_CLOUD_NETWORK = ipaddress.IPv4Network("10.0.0.0/16")
+NEXT_CLOUD_NETWORKS = tuple(
+    ipaddress.summarize_address_range(
+        ipaddress.IPv4Address("10.1.0.0"), ipaddress.IPv4Address("10.56.255.255")
+    )
+)
+"""Where people with the first cloud network put their next ones. Overlays then begin at 10.57.0.0."""
 ULA_SUBNET_PREFIX = 64
 NO_IPV4_SUBNET = (
     "could not find an available, non-overlapping IPv4 address pool "
@@ -103,13 +110,17 @@ def _nearby_subnets(nodes: Iterable[pb.Node], cluster: pb.Cluster) -> set[ipaddr
     A cloud server has a route only to its own subnet, and reaches the others through its gateway.
     """
     with_overlays = [node for node in nodes if node.description.engine.subnets]
-    found = networks.host_subnets(with_overlays)
-    if list(cluster.default_addr_pool) in ([], [networks.DEFAULT_ADDRESS_POOL]):
-        for node in with_overlays:
-            for address in {node.status.addr, *node.description.host_addresses}:
-                with suppress(ValueError):
-                    found.add(ipaddress.IPv4Network((address, CLOUD_PREFIX), strict=False))
-    return found
+    own_subnets = networks.host_subnets(with_overlays)
+    if list(cluster.default_addr_pool) not in ([], [networks.DEFAULT_ADDRESS_POOL]):
+        return own_subnets
+    cloud_networks = set()
+    for node in with_overlays:
+        for address in {node.status.addr, *node.description.host_addresses}:
+            with suppress(ValueError):
+                cloud_networks.add(ipaddress.IPv4Network((address, CLOUD_PREFIX), strict=False))
+    if FIRST_CLOUD_NETWORK in cloud_networks:
+        cloud_networks.update(NEXT_CLOUD_NETWORKS)
+    return own_subnets | cloud_networks
 
 
 def _free_ipv4_subnet(

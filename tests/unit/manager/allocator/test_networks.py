@@ -74,7 +74,7 @@ def test_subnets_of_hosts_are_avoided_unless_no_other_subnet_is_left(of_hosts, c
 
 
 @pytest.mark.parametrize("advertised", ["10.0.0.5", "192.0.2.1"])
-@pytest.mark.parametrize(("pool", "chosen"), [("10.0.0.0/8", "10.1.0.0/24"), ("10.0.0.0/12", "10.0.1.0/24")])
+@pytest.mark.parametrize(("pool", "chosen"), [("10.0.0.0/8", "10.57.0.0/24"), ("10.0.0.0/12", "10.0.1.0/24")])
 def test_the_default_pool_avoids_the_cloud_network_around_a_node(advertised, pool, chosen) -> None:
     description = {"engine": {"subnets": ["10.0.0.0/24"]}, "host_addresses": ["10.0.0.5"]}
     node = pb.Node(status={"addr": advertised}, description=description)
@@ -82,6 +82,15 @@ def test_the_default_pool_avoids_the_cloud_network_around_a_node(advertised, poo
     found = allocated_network(an_overlay(), [], pb.Cluster(default_addr_pool=[pool]), [node])
 
     assert [config.subnet for config in found.ipam_options.configs] == [chosen]
+
+
+@pytest.mark.parametrize("address", ["10.1.0.5", "10.57.0.5", "192.168.1.5"])
+def test_subnets_begin_at_the_start_of_the_pool_if_no_node_is_near_it(address) -> None:
+    description = {"engine": {"subnets": [f"{address}/32"]}, "host_addresses": [address]}
+
+    network = allocated_network(an_overlay(), [], pb.Cluster(), [pb.Node(description=description)])
+
+    assert [config.subnet for config in network.ipam_options.configs] == ["10.0.0.0/24"]
 
 
 def test_pools_of_the_cluster_are_used_one_after_the_other() -> None:
