@@ -1,7 +1,7 @@
 """The sockets of one container's resolver: UDP and TCP on one address.
 
-Work is bounded: `Upstream` limits the queries that are forwarded, and TCP clients are limited in number and
-cut off when idle.
+Work is bounded for each container, so that none can take another's share: forwarded queries and TCP clients
+are limited in number, and idle clients are cut off.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from swarmlet.network.dns.upstream import Nameserver, Upstream
 from swarmlet.network.virtual_services import Address
 from swarmlet.util.task_set import TaskSet
 
-TCP_CLIENTS_MAX = 16
+QUERIES_MAX = 256
+"""Forwarded queries that await their response. Further ones get SERVFAIL."""
+TCP_CLIENTS_MAX = QUERIES_MAX
 TCP_IDLE_SECONDS = 10.0
 
 log = structlog.get_logger(__name__)
@@ -46,6 +48,7 @@ class DnsServer:
         self._tcp: asyncio.Server | None = None
         self._requests = TaskSet()
         self._tcp_clients = 0
+        self._forwarding = asyncio.Semaphore(QUERIES_MAX)
         self.may_answer = asyncio.Event()
         """While it is cleared, queries wait in the sockets."""
         self.may_answer.set()
@@ -78,7 +81,10 @@ class DnsServer:
 
     async def _forward(self, packet: bytes, query: ForwardQuery, *, over_tcp: bool) -> bytes:
         """Forwards the query upstream. Returns the response, truncated if too large, or else SERVFAIL."""
-        response = await self._upstream.send_request(packet, self._nameservers(), over_tcp=over_tcp)
+        response = None
+        if not self._forwarding.locked():
+            async with self._forwarding:
+                response = await self._upstream.send_request(packet, self._nameservers(), over_tcp=over_tcp)
         if response is None:
             self._counts.failed += 1
             return query.failed()

@@ -1,7 +1,6 @@
 """Forwards queries for names outside of the cluster's networks to the node's own resolvers.
 
 Every query has its own socket and a random id, so that an answer cannot be forged without seeing the query.
-The number of open queries is bounded: in a flood, callers answer with SERVFAIL instead of using up memory.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from dnslib import RCODE
 from swarmlet.transport.addresses import join_address
 from swarmlet.util.enginesettings import EngineSettings
 
-QUERIES_MAX = 256
 TRY_SECONDS = 2.0
 """How long to wait for one server before asking the next one."""
 PORT = 53
@@ -48,7 +46,7 @@ class Nameserver:
 
 
 class Upstream:
-    """Handles up to QUERIES_MAX queries at the same time, on one event loop."""
+    """Asks name servers in turn. Any number of queries may share it, on one event loop."""
 
     def __init__(
         self, *, rng: random.Random, try_seconds: float = TRY_SECONDS, open_socket: Opener | None = None
@@ -62,7 +60,6 @@ class Upstream:
         self._open_socket = open_socket
         self._rng = rng
         self._try_seconds = try_seconds
-        self._in_flight = 0
 
     def elsewhere(self, open_socket: Opener, *, try_seconds: float) -> Upstream:
         """Returns a new forwarder that gets its sockets from `open_socket`, and has another timeout."""
@@ -71,31 +68,25 @@ class Upstream:
     async def send_request(
         self, query: bytes, servers: Sequence[Nameserver], *, over_tcp: bool
     ) -> bytes | None:
-        """Queries the servers in order. Returns the first response; None without one, or if overloaded.
+        """Queries the servers in order. Returns the first response; None without one.
 
         As in the C library, the next server is asked after a refusal or failure, which is returned only if no
         server has a better answer.
         """
-        if self._in_flight >= QUERIES_MAX:
-            return None
-        self._in_flight += 1
         refusal = None
-        try:
-            for server in servers:
-                requested = self._rng.getrandbits(16).to_bytes(2, "big") + query[2:]
-                try:
-                    async with asyncio.timeout(self._try_seconds):
-                        response = await self._exchange(requested, server, over_tcp=over_tcp)
-                except (OSError, EOFError) as error:
-                    log.debug("a nameserver did not answer", nameserver=str(server), error=repr(error))
-                    continue
-                response = query[:2] + response[2:]
-                if len(response) <= _FLAGS or response[_FLAGS] & 0x0F not in _REFUSALS:
-                    return response
-                refusal = refusal or response
-            return refusal
-        finally:
-            self._in_flight -= 1
+        for server in servers:
+            requested = self._rng.getrandbits(16).to_bytes(2, "big") + query[2:]
+            try:
+                async with asyncio.timeout(self._try_seconds):
+                    response = await self._exchange(requested, server, over_tcp=over_tcp)
+            except (OSError, EOFError) as error:
+                log.debug("a nameserver did not answer", nameserver=str(server), error=repr(error))
+                continue
+            response = query[:2] + response[2:]
+            if len(response) <= _FLAGS or response[_FLAGS] & 0x0F not in _REFUSALS:
+                return response
+            refusal = refusal or response
+        return refusal
 
     async def _exchange(self, query: bytes, server: Nameserver, *, over_tcp: bool) -> bytes:
         """Sends the query to one server, and returns the matching response."""

@@ -16,9 +16,10 @@ from dnslib import QTYPE, RCODE, RR, A, DNSRecord
 
 from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.dns.responder import Responder
-from swarmlet.network.dns.server import TCP_CLIENTS_MAX, DnsServer
-from swarmlet.network.dns.upstream import QUERIES_MAX, Nameserver, Upstream, nameservers_of
+from swarmlet.network.dns.server import QUERIES_MAX, TCP_CLIENTS_MAX, DnsServer
+from swarmlet.network.dns.upstream import Nameserver, Upstream, nameservers_of
 from tests.unit.network.dnstables import BOTH, TABLE
+from tests.unit.network.servers import eventually
 
 HOST = "127.0.0.1"
 
@@ -89,11 +90,11 @@ async def upstream_server(elsewhere: Elsewhere) -> AsyncIterator[Nameserver]:
 
 @asynccontextmanager
 async def resolver(
-    nameservers: Sequence[Nameserver] = (), *, try_seconds: float = 5.0
+    nameservers: Sequence[Nameserver] = (), *, try_seconds: float = 5.0, upstream: Upstream | None = None
 ) -> AsyncIterator[tuple[Counts, int]]:
     responder = Responder(random.Random(1))
     responder.use(TABLE)
-    upstream = Upstream(rng=random.Random(2), try_seconds=try_seconds)
+    upstream = upstream or Upstream(rng=random.Random(2), try_seconds=try_seconds)
     server = DnsServer(responder, upstream, lambda: BOTH, lambda: nameservers)
     udp, tcp = bound()
     port = tcp.getsockname()[1]
@@ -202,18 +203,23 @@ async def test_an_upstream_response_with_the_wrong_id_is_ignored() -> None:
     assert [str(r.rdata) for r in response.rr] == ["192.0.2.1"]
 
 
-async def test_a_flood_of_unknown_names_is_bounded() -> None:
-    elsewhere = Elsewhere(answers=False)
-    async with upstream_server(elsewhere) as nameserver:
-        upstream = Upstream(rng=random.Random(1), try_seconds=0.2)
-        query = bytes(DNSRecord.question("example.com").pack())
+async def test_a_flood_of_unknown_names_is_bounded_and_leaves_other_containers_their_lookups() -> None:
+    silent, upstream = Elsewhere(answers=False), Upstream(rng=random.Random(1), try_seconds=60)
+    async with (
+        upstream_server(silent) as down,
+        upstream_server(Elsewhere()) as up,
+        resolver([down], upstream=upstream) as (_, flooded),
+        resolver([up], upstream=upstream) as (_, other),
+    ):
+        with socket.socket(type=socket.SOCK_DGRAM) as crawler:
+            for count in range(1, QUERIES_MAX + 1):
+                crawler.sendto(DNSRecord.question("example.com").pack(), (HOST, flooded))
+                await eventually(lambda count=count: silent.asked == count)
 
-        responses = await asyncio.gather(
-            *(upstream.send_request(query, [nameserver], over_tcp=False) for _ in range(2 * QUERIES_MAX))
-        )
+            assert (await over_udp(flooded, "example.com")).header.rcode == RCODE.SERVFAIL
+            assert len((await over_udp(other, "example.com")).rr) == 1
 
-    assert responses == [None] * (2 * QUERIES_MAX)
-    assert elsewhere.asked <= QUERIES_MAX
+    assert silent.asked == QUERIES_MAX
 
 
 async def test_one_client_cannot_hold_every_connection() -> None:
