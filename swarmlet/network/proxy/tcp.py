@@ -235,13 +235,11 @@ class ClientConnection(asyncio.Protocol):
         failed = self._backend
         if failed is None or self._unanswered is None or not self._replays_left:
             return False
-        if self._unanswered:
-            allowed = is_replayable(self._unanswered)
-        else:
-            # The backend got no data, and may have closed the connection on purpose. It was cut off only if
-            # there was a reset, or the backend has left.
-            allowed = exc is not None or not self._pool.is_active(failed)
-        if not allowed:
+        if self._unanswered and not is_replayable(self._unanswered):
+            return False
+        # A backend may close on purpose if it got no data, or if the client has given up. Then it was cut off
+        # only if there was a reset, or the backend has left.
+        if (self._client_eof or not self._unanswered) and exc is None and self._pool.is_active(failed):
             return False
         self._replays_left -= 1
         self._pool.penalise(failed)

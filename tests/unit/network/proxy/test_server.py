@@ -83,6 +83,25 @@ async def test_an_unreachable_task_keeps_unsafe_requests_while_safe_ones_are_ret
     await asyncio.gather(late.kill(), other.kill())
 
 
+async def test_a_request_that_its_client_has_given_up_is_not_repeated(proxy: PortProxy) -> None:
+    port, requests = free_port(), []
+
+    async def close_after_the_client(reader, writer):
+        requests.append(await reader.read())
+        writer.close()
+
+    servers = [await Server(name, close_after_the_client).start() for name in "abc"]
+    await proxy.apply(a_table(port, *(server.endpoint() for server in servers)))
+
+    async with connected(port) as (reader, writer), asyncio.timeout(TIMEOUT_SECONDS):
+        writer.write(b"GET /report HTTP/1.1\r\n\r\n")
+        writer.write_eof()
+        assert await reader.read() == b""
+
+    assert len(requests) == 1
+    await asyncio.gather(*(server.kill() for server in servers))
+
+
 async def test_connection_waits_for_the_first_endpoint(proxy: PortProxy) -> None:
     port = free_port()
     server = await Server("late").start()
