@@ -151,6 +151,9 @@ def is_here(address: str) -> bool:
     try:
         with datagram_socket(address) as sock:
             sock.bind((address, 0))
+            # With ip_nonlocal_bind, any address can be bound. Only the host's own ones can be a source.
+            if sock.family == socket.AF_INET:
+                sock.connect(sock.getsockname())
     except OSError:
         return False
     return True

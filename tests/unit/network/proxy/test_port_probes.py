@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
+from pyroute2 import IPRoute
 
 from swarmlet.api import pb
+from swarmlet.network.netlink import namespaces
 from swarmlet.network.proxy import port_probes
-from swarmlet.network.proxy.port_probes import merge_after_repair, probe_host_ports
+from swarmlet.network.proxy.port_probes import is_here, merge_after_repair, probe_host_ports
 from swarmlet.network.proxy.server import PortProxy
 from tests.freeport import free_port
 from tests.unit.network.servers import HOST, Server, a_table
@@ -96,3 +100,16 @@ def test_a_port_that_works_only_after_a_repair_is_reported_as_failed_until_then(
         (False, "refused, until the node repaired its rules just now"),
         (False, "refused"),
     ]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
+def test_an_address_that_can_only_be_bound_is_not_the_hosts():
+    def check():
+        with IPRoute() as kernel:
+            kernel.link("set", index=1, state="up")
+            kernel.addr("add", index=1, address="192.0.2.1", prefixlen=32)
+        Path("/proc/sys/net/ipv4/ip_nonlocal_bind").write_text("1")
+
+        assert [is_here(address) for address in ("192.0.2.1", "0.0.0.0", "192.0.2.2")] == [True, True, False]
+
+    namespaces.scratch(check)
