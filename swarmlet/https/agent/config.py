@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -285,5 +286,8 @@ def _files(pair: pb.KeyPair) -> Json:
 
 def _dump(value: object) -> bytes:
     """Serialises the value as JSON that contains no Go template syntax."""
+    # Traefik reads it as YAML, which refuses some raw characters, and JSON's escapes for those beyond U+FFFF.
+    text = json.dumps(value, sort_keys=True, ensure_ascii=False)
+    text = re.sub("[\x7f-\uffff]", lambda match: f"\\u{ord(match[0]):04x}", text)
     # Traefik runs the file as a Go template. In JSON, two opening braces can only be part of a string.
-    return json.dumps(value, sort_keys=True).replace("{{", r"\u007b\u007b").encode()
+    return text.replace("{{", r"\u007b\u007b").encode()

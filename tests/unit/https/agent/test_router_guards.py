@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+import yaml
 
 from swarmlet.api import pb
 from swarmlet.cli.commands.service.routes import parse_added
@@ -42,6 +43,14 @@ def test_passwords_are_recovered_only_for_a_table_with_the_routers_own_guards():
     assert passwords_in(text, table) == ACCESS.passwords
     with pytest.raises(LookupError):
         passwords_in(text, a_table("a.test:80"))
+
+
+def test_a_user_name_of_any_characters_is_the_same_in_yaml():
+    table, line = a_table("a.test:80,basic-auth=users"), "\U00020bb7\u7530\x85\u2028:{SHA}a"
+    text = traefik_config(table, {}, "", Access({"users": line}, [])).text
+
+    assert yaml.safe_load(text) == json.loads(text)
+    assert passwords_in(text, table) == {"users": line}
 
 
 def test_challenges_come_before_all_routes_on_both_ports():
