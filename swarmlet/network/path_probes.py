@@ -68,16 +68,22 @@ class PathProbes:
             if network_id in table.networks
         }
         for path in paths:
+            # Over several networks if need be: a single task may have crashed without the table showing it.
+            room = TASKS_MAX
             for network_id, encrypted in encryption.items():
-                if encrypted == path.encrypted and (found := self._targets(table, network_id, path.node_id)):
-                    targets[network_id][path] = found
-                    break
+                if encrypted == path.encrypted and (
+                    addresses := self._targets(table, network_id, path.node_id)
+                ):
+                    targets[network_id][path] = addresses[:room]
+                    room -= len(addresses)
+                    if room <= 0 or network_id == table.ingress_id:
+                        break
         for unused in self._spare.keys() - {sources[network_id] for network_id in targets}:
             self._spare.pop(unused).close()
         pings = [self._ping_from(sources[network_id], by_path) for network_id, by_path in targets.items()]
         # Usually there is one, which needs no task of its own.
         answers = [await pings[0]] if len(pings) == 1 else await asyncio.gather(*pings)
-        return {path: has_answered for by_path in answers for path, has_answered in by_path.items()}
+        return {path: any(by_path.get(path) for by_path in answers) for path in set().union(*answers)}
 
     def covers(self, table: EndpointTable, network_id: str, paths: Sequence[NodePath]) -> bool:
         """Whether all these paths can be probed over this network, so that no other source is needed."""
@@ -142,7 +148,7 @@ class PathProbes:
             for tasks in self._reader.read(table.services):
                 for place, address in tasks:
                     self._tasks[place].append(address)
-        return self._tasks.get((network_id, node_id), [])[:TASKS_MAX]
+        return self._tasks.get((network_id, node_id), [])
 
 
 @lru_cache(1024)

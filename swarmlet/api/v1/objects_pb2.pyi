@@ -1766,7 +1766,9 @@ class NodeDescription(_message.Message):
     reboot_required: _builtins.bool
     """The host has /run/reboot-required, as Debian and Ubuntu have after an update of the kernel."""
     publishes_in_kernel: _builtins.bool
-    """Its kernel forwards published ports. Otherwise its daemon does, or the node is of 0.10 or older and does not say."""
+    """Whether its kernel forwards published ports, rather than its daemon. Nodes without overlays do not say, nor do
+    those of 0.10 or older.
+    """
     @_builtins.property
     def platform(self) -> _specs_pb2.Platform: ...
     @_builtins.property
@@ -1845,13 +1847,15 @@ class NodeDescription(_message.Message):
         nodes_without_tcp: _abc.Iterable[_builtins.str] | None = ...,
         memory_pressure: Global___MemoryPressure | None = ...,
         host_addresses: _abc.Iterable[_builtins.str] | None = ...,
-        publishes_in_kernel: _builtins.bool = ...,
+        publishes_in_kernel: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "memory_pressure", b"memory_pressure", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_publishes_in_kernel", b"_publishes_in_kernel", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "memory_pressure", b"memory_pressure", "platform", b"platform", "publishes_in_kernel", b"publishes_in_kernel", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "host_addresses", b"host_addresses", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "publishes_in_kernel", b"publishes_in_kernel", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_publishes_in_kernel", b"_publishes_in_kernel", "broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "host_addresses", b"host_addresses", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "publishes_in_kernel", b"publishes_in_kernel", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__publishes_in_kernel: _TypeAlias = _typing.Literal["publishes_in_kernel"]  # noqa: Y015
+    _WhichOneofArgType__publishes_in_kernel: _TypeAlias = _typing.Literal["_publishes_in_kernel", b"_publishes_in_kernel"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__publishes_in_kernel) -> _WhichOneofReturnType__publishes_in_kernel | None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
 

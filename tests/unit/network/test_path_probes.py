@@ -49,18 +49,20 @@ async def test_probes_on_other_networks_target_a_few_serving_tasks_of_the_newest
     assert set(second.asked) == {f"10.0.1.{number}" for number in range(10, 10 + TASKS_MAX)}
 
 
-async def test_each_path_is_probed_on_the_first_network_of_its_kind():
-    known = {name: make_network(name) for name in ("secret", "first", "second")}
-    known["secret"].spec.driver_configuration.options[networks.ENCRYPTED_OPTION] = ""
-    tasks = [make_endpoint("t1", "there", TASK, network_id=name) for name in known]
-    table = replace(make_table(make_service(*tasks)), networks=known)
-    with IcmpSocket({}) as unused:
-        sockets = {"left": unused, "secret": IcmpSocket({}), "first": IcmpSocket({TASK: ANSWERS})}
-        sources = {name: source(sock) for name, sock in (sockets | {"second": unused}).items()}
+@pytest.mark.parametrize("first_tasks", [1, TASKS_MAX])
+async def test_a_path_is_probed_on_networks_of_its_kind_until_it_has_enough_targets(first_tasks):
+    by_name = {name: make_network(name) for name in ("secret", "first", "second")}
+    by_name["secret"].spec.driver_configuration.options[networks.ENCRYPTED_OPTION] = ""
+    tasks = [make_endpoint("t1", "there", TASK, network_id=name) for name in ("secret", "second")]
+    tasks += [make_endpoint(f"c{n}", "there", f"10.0.1.1{n}", network_id="first") for n in range(first_tasks)]
+    table = replace(make_table(make_service(*tasks)), networks=by_name)
+    with IcmpSocket({}) as unused, IcmpSocket({TASK: ANSWERS}) as second:
+        sockets = {"left": unused, "secret": IcmpSocket({}), "first": IcmpSocket({}), "second": second}
+        sources = {name: source(sock) for name, sock in sockets.items()}
 
         answers = await PathProbes().probe(table, sources, [THERE, NodePath("there", encrypted=True)])
 
-    assert answers == {THERE: True, NodePath("there", encrypted=True): False}
+    assert answers == {THERE: first_tasks < TASKS_MAX, NodePath("there", encrypted=True): False}
     assert unused.asked == []
 
 

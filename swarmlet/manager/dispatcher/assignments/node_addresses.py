@@ -18,7 +18,9 @@ def address_part(node: pb.Node) -> bytes | None:
     if not networks.is_attached(node):
         # The node may have had overlays until now.
         return part(pb.Assignments(removed_node_ids=[node.id], nodes_without_overlays=[address]))
-    address.ingress_address = next(iter(node.ingress.addresses), "")
+    # Nothing has that address on a node whose daemon publishes the ports, so probes of it would fail.
+    if node.description.publishes_in_kernel or not node.description.HasField("publishes_in_kernel"):
+        address.ingress_address = next(iter(node.ingress.addresses), "")
     address.ingress_ipv6 = node.description.engine.ingress_ipv6
     address.is_down = node.status.state == pb.NODE_STATE_DOWN
     address.publishes_in_kernel = node.description.publishes_in_kernel

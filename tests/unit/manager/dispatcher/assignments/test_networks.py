@@ -12,6 +12,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, endpoints_of
 from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments
+from swarmlet.manager.dispatcher.assignments.node_addresses import address_part
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import T
 from tests.builders import a_node, a_service, a_task, make_store
@@ -336,6 +337,22 @@ async def test_nodes_with_relays_get_the_addresses_of_all_nodes() -> None:
         await second.until(lambda: not second.nodes and engine.id in second.nodes_without_overlays)
         for agent in (first, second, third):
             await agent.close()
+
+
+@pytest.mark.parametrize(
+    ("publishes_in_kernel", "address"), [(True, "10.255.0.9/16"), (None, "10.255.0.9/16"), (False, "")]
+)
+def test_a_node_whose_daemon_publishes_its_ports_has_no_ingress_address(publishes_in_kernel, address):
+    """A node of 0.10 does not say."""
+    node = a_node()
+    node.description.MergeFrom(pb.NodeDescription(publishes_in_kernel=publishes_in_kernel))
+    node.description.engine.runtime = "docker"
+    node.status.addr = "192.0.2.1"
+    node.ingress.addresses.append("10.255.0.9/16")
+
+    (sent,) = pb.ManagerMessage.FromString(address_part(node)).assignments.nodes
+
+    assert sent.ingress_address == address
 
 
 async def test_allocating_an_address_does_not_resend_the_network() -> None:
