@@ -7,7 +7,7 @@ container ends. Established connections continue.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from ipaddress import IPv4Interface, IPv6Interface
 from itertools import count
@@ -16,6 +16,7 @@ from pathlib import Path
 import structlog
 
 from swarmlet.api.errors import NotFound
+from swarmlet.api.networks import IPNetwork
 from swarmlet.network.attachments import Endpoint
 from swarmlet.network.ingress.routing_mesh import Attach
 from swarmlet.network.netlink.errors import netlink
@@ -35,6 +36,7 @@ async def plug_in_again(
     attach: Attach,
     lost: Iterable[tuple[str, str]],
     joined: Iterable[Endpoint],
+    other_subnets: Callable[[Endpoint], Sequence[IPNetwork]] = lambda _: (),
     *,
     host: Path = _OWN_NAMESPACE,
 ) -> int:
@@ -58,18 +60,20 @@ async def plug_in_again(
             own: list[Interface] = [IPv4Interface(found.address)]
             if found.address6:
                 own.append(IPv6Interface(found.address6))
-            await asyncio.to_thread(_plug_in, host, Path(found.sandbox), interface, own)
+            await asyncio.to_thread(_plug_in, host, Path(found.sandbox), interface, own, other_subnets(found))
             log.warning("restored a container's interface", address=found.address)
             restored += 1
     return restored
 
 
-def _plug_in(host: Path, sandbox: Path, interface: str, addresses: Sequence[Interface]) -> None:
+def _plug_in(
+    host: Path, sandbox: Path, interface: str, addresses: Sequence[Interface], subnets: Sequence[IPNetwork]
+) -> None:
     """Moves the interface into the container's namespace, and configures it. Blocking."""
     with closing(Namespace(sandbox)) as inside, closing(Namespace(host)) as outside, sandbox.open() as file:
         name = inside.call(_free_name)
         outside.call(lambda: _move_to_namespace(interface, file.fileno(), name))
-        inside.call(lambda: _set_up(name, addresses))
+        inside.call(lambda: _set_up(name, addresses, subnets))
 
 
 def _move_to_namespace(interface: str, namespace: int, name: str) -> None:
@@ -85,8 +89,8 @@ def _free_name() -> str:
     return next(name for number in count() if (name := f"eth{number}") not in taken)
 
 
-def _set_up(name: str, addresses: Sequence[Interface]) -> None:
-    """Adds the addresses to the interface and brings it up. Deletes the interface on failure."""
+def _set_up(name: str, addresses: Sequence[Interface], subnets: Sequence[IPNetwork]) -> None:
+    """Brings the interface up with these addresses, and routes to `subnets`. Deletes it on failure."""
     with netlink(_ACTION) as kernel:
         (index,) = kernel.link_lookup(ifname=name)
         try:
@@ -102,6 +106,8 @@ def _set_up(name: str, addresses: Sequence[Interface]) -> None:
                     flags=_NO_DUPLICATE_DETECTION,
                 )
             kernel.link("set", index=index, state="up")
+            for subnet in subnets:
+                kernel.route("add", dst=str(subnet), oif=index, scope="link")
         except BaseException:
             # The next sync would take a half-configured interface for a whole one.
             kernel.link("del", index=index)

@@ -21,12 +21,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_interface
 from pathlib import Path
 
 import structlog
 
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.networks import IPV6_MTU_MIN, IPNetwork, subnets_of
 from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.balancer.forwarded import has_forwarded_any
 from swarmlet.network.connections.resets import Holder, Resets
@@ -225,6 +226,14 @@ class Reconciler:
                     self._table_synced.clear()
                     await self._table_synced.wait()
         return condition()
+
+    def other_subnets(self, endpoint: Endpoint) -> list[IPNetwork]:
+        """Returns the subnets of the endpoint's network to which its own addresses give it no route."""
+        network = self.table.networks.get(endpoint.network_id) if self.table is not None else None
+        own_subnets = [ip_interface(text).network for text in (endpoint.address, endpoint.address6) if text]
+        versions = {subnet.version for subnet in own_subnets}
+        subnets = subnets_of(network) if network is not None else ()
+        return [subnet for subnet in subnets if subnet.version in versions and subnet not in own_subnets]
 
     def is_known(self, joined: Endpoint) -> bool:
         """Whether the managers know of the container."""
@@ -432,7 +441,7 @@ class Reconciler:
             self.repaired.update(repairs.drift)
             # A container that has joined meanwhile had no interface to lose.
             unchanged = before.intersection(self._attachments.all())
-            again = await plug_in_again(self._overlays.attach, repairs.lost, unchanged)
+            again = await plug_in_again(self._overlays.attach, repairs.lost, unchanged, self.other_subnets)
             self.repaired.update({"interface": again} if again else {})
             if self._data_path is not None and verify:
                 await self._update_mtus(specs)
@@ -440,17 +449,23 @@ class Reconciler:
     async def _update_mtus(self, specs: Sequence[OverlaySpec]) -> None:
         """Updates the containers' MTUs: they may be older than the data path, or than its present MTU."""
         mtus = {spec.network_id: await self._overlays.mtu(spec) for spec in specs}
+        # With a lower MTU, even for a moment, Linux deletes an interface's IPv6 addresses.
         interfaces = [
-            (Path(endpoint.sandbox), endpoint.network_id, endpoint.ip)
+            (
+                Path(endpoint.sandbox),
+                endpoint.network_id,
+                endpoint.ip,
+                IPV6_MTU_MIN if endpoint.address6 else 0,
+            )
             for endpoint in self._attachments.all()
             if endpoint.sandbox
         ]
         if self.table is not None and (place := own_attachment(self.table, self._node_id)) is not None:
-            interfaces.append((Names.of(self._node_id).namespace, place.network_id, place.address.ip))
+            interfaces.append((Names.of(self._node_id).namespace, place.network_id, place.address.ip, 0))
         desired: dict[Path, dict[str, int]] = {}
-        for sandbox, network_id, address in interfaces:
+        for sandbox, network_id, address, mtu_min in interfaces:
             if network_id in mtus and is_sandbox(sandbox):
-                desired.setdefault(sandbox, {})[mac_of(address)] = mtus[network_id]
+                desired.setdefault(sandbox, {})[mac_of(address)] = max(mtus[network_id], mtu_min)
         for sandbox, mtu_by_mac in desired.items():
             if self._mtus.get(sandbox) != mtu_by_mac:
                 await asyncio.to_thread(set_mtus, sandbox, mtu_by_mac)

@@ -152,6 +152,11 @@ class OverlayDriver:
         await self._sandboxes.until_open(placed.sandbox)
         return interface
 
+    def other_subnets(self, endpoint: str) -> Sequence[networks.IPNetwork]:
+        """Returns the further subnets of the endpoint's network, for which its container needs routes."""
+        joined = self._attachments.get(endpoint)
+        return () if joined is None else self._reconciler.other_subnets(joined)
+
     async def leave(self, endpoint: str) -> None:
         """Takes the endpoint out of its container's sandbox. Its address and port stay until `detach`."""
         joined = self._attachments.get(endpoint)

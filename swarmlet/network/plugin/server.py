@@ -48,6 +48,9 @@ _CLOSE_TIMEOUT_SECONDS = 0.5
 Json = Mapping[str, Any]
 T = TypeVar("T", ipaddress.IPv4Interface, ipaddress.IPv6Interface)
 
+_CONNECTED_ROUTE = 1
+"""The engine's type for a route without a next hop. All subnets of an overlay share one link."""
+
 log = structlog.get_logger(__name__)
 
 
@@ -212,9 +215,14 @@ class DockerPlugin:
 
     async def _join(self, arguments: Json) -> Json:
         sandbox = Path(_required_string(arguments, "SandboxKey"))
-        interface = await self._driver.join(_required_string(arguments, "EndpointID"), sandbox)
+        endpoint = _required_string(arguments, "EndpointID")
+        interface = await self._driver.join(endpoint, sandbox)
+        routes = [
+            {"Destination": str(subnet), "RouteType": _CONNECTED_ROUTE}
+            for subnet in self._driver.other_subnets(endpoint)
+        ]
         # Without a gateway: the engine adds its own bridge for everything outside of the cluster.
-        return {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}}
+        return {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}, "StaticRoutes": routes}
 
     async def _request_pool(self, arguments: Json) -> Json:
         """Handles RequestPool. The pool's id holds all that later calls need."""

@@ -113,6 +113,20 @@ def test_tasks_on_the_hosts_lan_have_different_addresses_and_reach_each_other(si
     site.swarmlet("service", "rm", "onlan")
 
 
+def test_tasks_in_two_subnets_of_one_overlay_reach_each_other(site):
+    site.swarmlet(
+        *("network", "create", "-d", "overlay", "--subnet", "10.9.1.0/30", "--subnet", "10.9.2.0/29", "split")
+    )
+    site.serve("first", MANAGER, "--network", "split", "--endpoint-mode", "dnsrr")
+    site.serve("second", WORKER, "--network", "split")
+    first, second = site.container("first", MANAGER), site.container("second", WORKER)
+
+    assert address_of(site, MANAGER, first, "split").startswith("10.9.1.")
+    assert address_of(site, WORKER, second, "split").startswith("10.9.2.")
+    site.until(lambda: site.reaches("second", first) and site.reaches("first", second, WORKER), "both answer")
+    site.swarmlet("service", "rm", "first", "second")
+
+
 def test_containers_get_addresses_beyond_their_nodes_initial_share(site):
     addresses = run_many(site, "plain", 12, restart="always")
 

@@ -81,8 +81,9 @@ async def test_diagnose_reports_kernel_errors(node: Node) -> None:
     assert list(report.errors) == ["no memory for network n1"]
 
 
+@pytest.mark.parametrize(("address6", "mtu"), [("", 1250), ("fd00::5/64", 1280)])
 async def test_overlays_and_containers_follow_the_data_path(
-    node: Node, host: Host, monkeypatch: pytest.MonkeyPatch
+    node: Node, host: Host, monkeypatch: pytest.MonkeyPatch, address6: str, mtu: int
 ) -> None:
     monkeypatch.setattr(dataplane, "DATA_PATH_SECONDS", 0.001)
     monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
@@ -98,11 +99,13 @@ async def test_overlays_and_containers_follow_the_data_path(
     assert node.overlays.data_path == (ON_TUNNEL, 1420)
 
     changed.reset_mock()
+    (endpoint,) = plane.driver._attachments.all()
+    await plane.driver._attachments.put(replace(endpoint, address6=address6))
     host.link = replace(TUNNEL, mtu=1300)
     await until(lambda: set_mtus.called)
     await plane.diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
-    set_mtus.assert_called_once_with(node.directory / "sandbox", {mac_of(ADDRESS.ip): 1250})
+    set_mtus.assert_called_once_with(node.directory / "sandbox", {mac_of(ADDRESS.ip): mtu})
     assert changed.called
 
 

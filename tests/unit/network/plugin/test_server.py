@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Mapping
-from ipaddress import IPv4Interface, IPv6Interface
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +51,9 @@ class Host:
             raise NotFound(f"endpoint {endpoint} was not created")
         self.calls.append(("join", endpoint, sandbox))
         return "swl1"
+
+    def other_subnets(self, endpoint: str) -> list[IPv4Network]:
+        return [IPv4Network("10.9.2.0/24")]
 
     async def leave(self, endpoint: str) -> None:
         self.calls.append(("leave", endpoint))
@@ -150,12 +153,15 @@ async def test_an_endpoint_with_something_else_for_its_ipv6_address_is_refused(
     assert "Err" in await engine.call("NetworkDriver.CreateEndpoint", {**ENDPOINT, "Interface": interface})
 
 
-async def test_join_names_the_interface_and_no_gateway(engine: Engine) -> None:
+async def test_join_names_the_interface_and_the_other_subnets_but_no_gateway(engine: Engine) -> None:
     response = await engine.call(
         "NetworkDriver.Join", {"EndpointID": "e1", "SandboxKey": "/run/docker/netns/x"}
     )
 
-    assert response == {"InterfaceName": {"SrcName": "swl1", "DstPrefix": "eth"}}
+    assert response == {
+        "InterfaceName": {"SrcName": "swl1", "DstPrefix": "eth"},
+        "StaticRoutes": [{"Destination": "10.9.2.0/24", "RouteType": 1}],
+    }
 
 
 async def test_a_driver_error_is_returned_to_the_engine(engine: Engine) -> None:
