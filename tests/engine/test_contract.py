@@ -1,8 +1,10 @@
 """What the runtime relies on in the engine's API. Each test runs on the fake engine and on a real one."""
 
 import asyncio
+import threading
 import uuid
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
 
 import pytest
 from docker import APIClient
@@ -11,6 +13,9 @@ from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
 from tests.engine.engine import FREE_SUBNET, IMAGE
 from tests.fake_engine.transport import URL, fake_transport
+from tests.mockengine import mock_engine
+
+PLUGINS = Path("/run/docker/plugins")
 
 
 class Subject(Engine):
@@ -63,8 +68,9 @@ def url(request):
 
 @pytest.fixture
 async def engine(url):
-    with fake_transport() if url == URL else nullcontext():
+    with fake_transport() if url == URL else nullcontext() as transport:
         engine = Subject(url)
+        engine.fake = transport and transport.engine
         await engine.watch()
         yield engine
         await engine.call_unless_done(APIClient.remove_container, engine.name, force=True)
@@ -138,6 +144,49 @@ async def test_health_is_an_event_and_a_part_of_the_state(engine):
     await engine.events_until("health_status: healthy")
 
     assert (await engine.inspect(container))["State"]["Health"]["Status"] == "healthy"
+
+
+async def test_an_ended_container_is_unhealthy_without_an_event(engine):
+    container = await engine.run(Healthcheck={"Test": ["CMD", "true"], "Interval": 5 * 10**8})
+    await engine.events_until("health_status: healthy")
+
+    await engine.call(APIClient.kill, container, "SIGKILL")
+
+    assert await engine.events_until("die 137") == ["kill 9", "die 137"]
+    assert (await engine.inspect(container))["State"]["Health"]["Status"] == "unhealthy"
+
+
+@contextmanager
+def slow_volume_driver(name):
+    """Serves a volume driver that holds up creations during the block, and then fails them."""
+    PLUGINS.mkdir(parents=True, exist_ok=True)
+    may_fail = threading.Event()
+    with mock_engine(PLUGINS / f"{name}.sock") as plugin:
+        plugin.answers["POST /Plugin.Activate"] = lambda request: request.say(
+            200, {"Implements": ["VolumeDriver"]}
+        )
+        plugin.answers["POST /VolumeDriver.Create"] = lambda request: (
+            may_fail.wait(60) and request.say(200, {"Err": "full"})
+        )
+        try:
+            yield
+        finally:
+            may_fail.set()
+            (PLUGINS / f"{name}.sock").unlink()
+
+
+async def test_a_name_is_reserved_before_its_container_can_be_inspected(engine):
+    mounts = [{"Type": "volume", "Target": "/data", "VolumeOptions": {"DriverConfig": {"Name": engine.name}}}]
+    if engine.fake:
+        engine.fake.creation_seconds = 0.2
+    with nullcontext() if engine.fake else slow_volume_driver(engine.name):
+        creations = [asyncio.create_task(engine.create({"Mounts": mounts})) for _ in range(2)]
+
+        (refused,), _ = await asyncio.wait(creations, return_when=asyncio.FIRST_COMPLETED)
+
+        assert refused.exception().status == 409 and "already in use" in str(refused.exception())
+        assert await engine.inspect(engine.name) is None
+    await asyncio.gather(*creations, return_exceptions=True)
 
 
 async def test_a_container_does_not_start_without_the_source_of_its_mount(engine, tmp_path):

@@ -71,6 +71,9 @@ class FakeEngine:
         self.damaged = set()
         """The ids of containers that cannot be inspected."""
         self.away_until = 0.0
+        self.creation_seconds = 0.0
+        """How long a container's name is reserved before it exists, as while a new volume is filled."""
+        self._reserved_names = set()
         self._loop = asyncio.get_running_loop()
         self.booted_at = self._loop.time() - 1
         self._started = self._timestamp()
@@ -96,6 +99,8 @@ class FakeEngine:
             container["State"].update(
                 Status="exited", Running=False, Pid=0, ExitCode=code, FinishedAt=self._timestamp()
             )
+            if "Health" in container["State"]:
+                container["State"]["Health"] = {"Status": "unhealthy"}
             self.programs[container["Id"]].ended_at = self._loop.time()
             for network in self.networks.values():
                 network["Containers"].pop(container["Id"], None)
@@ -128,7 +133,7 @@ class FakeEngine:
                 entries = map(_list_entry, reversed(self.containers.values()))
                 return [entry for entry in entries if _passes(entry, filters)]
             case "POST", "containers", "create":
-                return self._create(request.query["name"], request.body)
+                return await self._create_slowly(request.query["name"], request.body)
             case method, "containers", name, *action:
                 return await self._act(self._container(name), "".join(action) or method, request.query)
             case "GET", "networks":
@@ -152,8 +157,27 @@ class FakeEngine:
             raise Refusal(404, f"network {name} not found")
         return self.networks[name]
 
+    async def _create_slowly(self, name, config):
+        """Continues if the client disconnects."""
+        if not self.creation_seconds or self._is_taken(name):
+            return self._create(name, config)
+        created = self._loop.create_future()
+
+        def register():
+            self._reserved_names.remove(name)
+            created.set_result(self._create(name, config))
+
+        self._reserved_names.add(name)
+        self._loop.call_later(self.creation_seconds, register)
+        return await asyncio.shield(created)
+
+    def _is_taken(self, name):
+        return name in self._reserved_names or any(
+            container["Name"][1:] == name for container in self.containers.values()
+        )
+
     def _create(self, name, config):
-        if any(container["Name"][1:] == name for container in self.containers.values()):
+        if self._is_taken(name):
             raise Refusal(409, "the container name is already in use")
         host = {"LogConfig": {"Config": {}}} | config["HostConfig"]
         state = {"Status": "created", "Running": False, "Pid": 0, "ExitCode": 0}

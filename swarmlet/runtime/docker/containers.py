@@ -48,7 +48,6 @@ _VANISHED_EXIT_CODE = 137
 _ALIVE = ("running", "paused")
 _ENDED = ("exited", "dead")
 _RETRY_SECONDS = 5.0
-_UNCERTAIN_MAX = 10_000
 
 
 @dataclass
@@ -98,7 +97,9 @@ class Container(ContainerState):
             # It was restarted by hand, and the event of its end was missed: for the task it has ended.
             self.end(_VANISHED_EXIT_CODE)
         if state.get("Health") and self.last_inspection > self.last_before_health_event:
-            self.became(state["Health"]["Status"])
+            # The engine calls every ended container unhealthy.
+            is_ended = state["Status"] in _ENDED
+            self.became((self.health or "starting") if is_ended else state["Health"]["Status"])
         if state["Status"] in _ENDED:
             self.end(int(state["ExitCode"]))
         elif not self.ended.is_set():
@@ -147,8 +148,6 @@ class Containers:
         """The ids of containers with a task's labels but another name: copies, or renamed ones."""
         self._info: Mapping[str, Any] | None = None
         """The engine's last description."""
-        # Tasks whose container the engine may still create, because its answer was lost; True: to be removed.
-        self._uncertain: dict[str, bool] = {}
         self._background = TaskSet()
         self._listing = asyncio.Lock()
         self._listed = False
@@ -265,18 +264,8 @@ class Containers:
                 container.damage = str(error)
                 container.end(_VANISHED_EXIT_CODE)
 
-    def mark_uncertain(self, task_id: str) -> None:
-        """Records that the engine may or may not have created the task's container."""
-        self._uncertain[task_id] = False
-        if len(self._uncertain) > _UNCERTAIN_MAX:
-            del self._uncertain[next(iter(self._uncertain))]
-
     async def remove(self, task_id: str, *, keep_volumes: bool = False) -> None:
         """Kills and removes the container, with its files, and its unnamed volumes unless they hold data."""
-        if task_id in self._uncertain:
-            await self._resolve_uncertain()
-            if task_id in self._uncertain:
-                self._uncertain[task_id] = True
         await self.remove_container(task_id, keep_volumes=keep_volumes)
         await asyncio.to_thread(self.files.remove, task_id)
         self.ended.task_ids.discard(task_id)
@@ -318,38 +307,36 @@ class Containers:
             if (await self.engine.list_entry(container.id)).get("State") in _ALIVE:
                 raise
 
-    async def _resolve_uncertain(self) -> None:
-        """Adds containers that were created although the engine's answer was lost."""
-        if self._uncertain:
-            for entry in await self.engine.containers():
-                self._on_created(task_id_of(entry), entry["Id"])
+    async def remove_strays(self) -> None:
+        """Removes the containers that the engine has created for tasks that are gone.
 
-    def _on_created(self, task_id: str, container_id: str) -> None:
-        """Tracks a container whose creation was uncertain, and removes it if its task is already gone."""
-        is_unwanted = self._uncertain.pop(task_id, None)
-        if is_unwanted is None:
-            return
-        self.keep(task_id, container_id)
-        if is_unwanted:
-            self._background.spawn(self._remove_late(task_id))
+        The response to a creation may be lost, with the connection or with the daemon that awaited it.
+        """
+        if self._listed:
+            for entry in filter(self._is_stray, await self.engine.containers()):
+                await self.unnamed_volumes.remove_container(entry["Id"])
 
-    async def _remove_late(self, task_id: str) -> None:
-        """Removes a container that was created after its task's removal. A failure is retried later."""
+    def _is_stray(self, entry: Mapping[str, Any]) -> bool:
+        """Whether a listed container has the name of a task that is gone, and nothing tracks it."""
+        task_id = task_id_of(entry)
+        return bool(task_id) and task_id not in self.tasks and task_id not in self._containers
+
+    async def _remove_late(self, container_id: str) -> None:
+        """Removes a container that was created after its task's removal."""
         try:
-            await self.remove(task_id)
+            await until_answered(partial(self.unnamed_volumes.remove_container, container_id))
         except SwarmletError as error:
             _log.warning(
-                "cannot remove a container that was created too late", task=task_id, error=str(error)
+                "cannot remove a container that was created too late", id=container_id, error=str(error)
             )
-            self._containers.pop(task_id, None)
-            self._uncertain[task_id] = True
 
     def _on_event(self, event: Mapping[str, Any]) -> None:
         """Updates a container's state from an event of the engine."""
         attributes = event["Actor"]["Attributes"]
         if event["Action"] == "create":
             entry = {"Labels": attributes, "Names": [f"/{attributes.get('name')}"]}
-            self._on_created(task_id_of(entry), event["Actor"]["ID"])
+            if self._is_stray(entry):
+                self._background.spawn(self._remove_late(event["Actor"]["ID"]))
             return
         container = self._containers.get(attributes.get(TASK_ID_LABEL, ""))
         if container is None or container.id != event["Actor"]["ID"]:
@@ -412,7 +399,7 @@ class Containers:
                 known = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))
                 if known is not None and known.id == entry["Id"] and entry["State"] in _ALIVE:
                     self._stop_if_unwanted(known)
-            await until_answered(self._resolve_uncertain)
+            await until_answered(self.remove_strays)
         except EngineRefused as error:
             _log.warning("cannot list containers after reconnecting to the engine", error=str(error))
 

@@ -66,6 +66,7 @@ from swarmlet.util.task_set import first_of, run_to_completion
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 _OTHER_WRITER_POLL_SECONDS = 0.5
+_RESERVED_NAME_POLL_SECONDS = 0.5
 _CREATIONS_MAX = 4
 """One prune may remove a task's container, its network and its image, one after the other."""
 
@@ -274,10 +275,7 @@ class DockerController(Controller):
             self._progress(f"waiting for {awaited}")
             with self._waiting_for(awaited):
                 while await other_writer(self._runtime.engine, self._task) == name:
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(_OTHER_WRITER_POLL_SECONDS):
-                            await self._stopping.wait()
-                        raise TaskFailed("task: stopped before it was started")
+                    await self._pause(_OTHER_WRITER_POLL_SECONDS)
 
     async def _start_on_engine(self, container: Container) -> None:
         async with contextlib.AsyncExitStack() as stack:
@@ -343,9 +341,12 @@ class DockerController(Controller):
         await self._prevent_starts()
         with engine_errors(TaskFailed):
             await self._runtime.ready()
+            has_container = self._runtime.container(self._task.id) is not None
             await self._runtime.remove(self._task.id)
             await self._runtime.networks.release(self._task)
-        self._runtime.tasks.pop(self._task.id, None)
+            self._runtime.tasks.pop(self._task.id, None)
+            if not has_container:
+                await self._runtime.remove_strays()
 
     async def is_alive(self) -> bool:
         with engine_errors(TaskFailed):
@@ -515,39 +516,45 @@ class DockerController(Controller):
             return await self._run_shielded(self._create_on_engine(config))
 
     async def _create_on_engine(self, config: Json) -> Container:
-        name = container_name(self._task)
         config = await self._runtime.log_limit.applied_to(config)
         config["HostConfig"] |= await self._runtime.memory_settings(self._task)
-        try:
-            created = await self._runtime.engine.call_unpooled(
-                APIClient.create_container_from_config, config, name
-            )
-        except EngineUnavailable:
-            self._runtime.mark_uncertain(self._task.id)
-            raise
-        except EngineRefused as error:
-            if error.status != 409:
-                raise
-            container_id = await self._adopt_by_name(name, error)
-        else:
-            container_id = str(created["Id"])
-            for warning in created.get("Warnings") or ():
-                _log.warning("the engine warned about a container", task=self._task.id, warning=warning)
+        while not (container_id := await self._create_or_adopt(config)):
+            await self._pause(_RESERVED_NAME_POLL_SECONDS)
         container = self._runtime.keep(self._task.id, container_id)
         container.may_run, container.is_watched = False, True
         return container
 
-    async def _adopt_by_name(self, name: str, conflict: EngineRefused) -> str:
-        """Returns the id of the container with this name if it is this task's; else raises `conflict`.
+    async def _create_or_adopt(self, config: Json) -> str:
+        """Returns the id of a new container, or of the one from a creation whose response was lost.
 
-        It is this task's if the response to an earlier creation was lost.
+        Empty while the engine still works on that creation: it reserves the name first, and registers the
+        container last.
         """
-        found = await self._runtime.engine.inspect(name)
-        labels = found["Config"]["Labels"] or {} if found else {}
-        ours = {OWNER_LABEL: self._runtime.owner, TASK_ID_LABEL: self._task.id}
-        if found is None or not ours.items() <= labels.items():
-            raise conflict
-        return str(found["Id"])
+        name = container_name(self._task)
+        try:
+            created = await self._runtime.engine.call_unpooled(
+                APIClient.create_container_from_config, config, name
+            )
+        except EngineRefused as error:
+            if error.status != 409 or "already in use" not in str(error):
+                raise
+            holder = await self._runtime.engine.inspect(name)
+            if holder is None:
+                return ""
+            own_labels = {OWNER_LABEL: self._runtime.owner, TASK_ID_LABEL: self._task.id}
+            if not own_labels.items() <= (holder["Config"]["Labels"] or {}).items():
+                raise
+            return str(holder["Id"])
+        for warning in created.get("Warnings") or ():
+            _log.warning("the engine warned about a container", task=self._task.id, warning=warning)
+        return str(created["Id"])
+
+    async def _pause(self, seconds: float) -> None:
+        """Waits before another attempt to start the task. Raises TaskFailed if it is stopped meanwhile."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stopping.wait()
+            raise TaskFailed("task: stopped before it was started")
 
     async def _run_shielded(self, action: Coroutine[Any, Any, T]) -> T:
         """Runs `action` to its end even if the caller is cancelled; stopping the task waits for it."""

@@ -32,7 +32,7 @@ _log = structlog.get_logger(__name__)
 RESPONSE_TIMEOUT_SECONDS = 15.0
 """How long a task whose image is on the node waits for the registry's first response."""
 STALL_TIMEOUT_SECONDS = 60.0
-"""How long it then waits between progress messages. The engine is silent while it unpacks a layer."""
+"""How long it then waits while no pull makes progress. The engine is silent while it unpacks a layer."""
 _SLOW_SECONDS = 5.0
 _UNREACHABLE_SECONDS = 60.0
 """How long an image that the engine has is not pulled again after a pull that was slow to fail."""
@@ -46,8 +46,9 @@ class _Pulls:
     requested: float = float("-inf")
     begun: float = float("-inf")
     unreachable_until: float = float("-inf")
-    stalls_at: float = float("-inf")
-    """When the pull that runs counts as stalled, unless it makes progress."""
+    responds_by: float = float("-inf")
+    """When the registry must have responded to the pull that runs."""
+    has_response: bool = False
     reason: str = ""
     """Why the last one failed; empty when it did not."""
 
@@ -56,6 +57,7 @@ class Images:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._pulls: dict[tuple[str, bytes], _Pulls] = {}
+        self._progressed_at = float("-inf")
 
     async def provide(self, image: str, auth: bytes, progress: Callable[[str], None]) -> None:
         """Makes sure that the engine has the image; `progress` is called during a pull.
@@ -71,7 +73,7 @@ class Images:
             return
         pulling = self._pull_once(image, auth, pulls, requested, progress)
         if is_present:
-            (await first_of(pulling, _until_stalled(pulls, requested)))[0].result()
+            (await first_of(pulling, self._until_stalled(pulls, requested)))[0].result()
         else:
             await pulling
         if not pulls.reason:
@@ -115,10 +117,10 @@ class Images:
     async def _pull(self, image: str, auth: bytes, pulls: _Pulls) -> None:
         """Pulls the image, and records progress and a refusal in `pulls` instead of raising it."""
         begun = _now()
-        pulls.stalls_at = begun + RESPONSE_TIMEOUT_SECONDS
+        pulls.has_response, pulls.responds_by = False, begun + RESPONSE_TIMEOUT_SECONDS
 
         def progressed() -> None:
-            pulls.stalls_at = _now() + STALL_TIMEOUT_SECONDS
+            pulls.has_response, self._progressed_at = True, _now()
 
         try:
             await self._engine.pull(image, auth, progressed)
@@ -132,13 +134,20 @@ class Images:
                 pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
         pulls.begun = begun
 
+    async def _until_stalled(self, pulls: _Pulls, requested: float) -> None:
+        """Returns when a request has waited long enough for pulls that make no progress, and records that.
 
-async def _until_stalled(pulls: _Pulls, requested: float) -> None:
-    """Returns when a request has waited long enough for pulls that make no progress, and records that."""
-    while (left := max(requested + RESPONSE_TIMEOUT_SECONDS, pulls.stalls_at) - _now()) > 0:  # noqa: ASYNC110
-        await asyncio.sleep(min(left, RESPONSE_TIMEOUT_SECONDS))
-    pulls.reason = "the registry does not respond"
-    pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
+        The progress of other images counts too: an engine's pulls share three downloads, and wait silently.
+        """
+        while True:
+            stalls_at = (
+                self._progressed_at + STALL_TIMEOUT_SECONDS if pulls.has_response else pulls.responds_by
+            )
+            if (seconds_left := max(requested + RESPONSE_TIMEOUT_SECONDS, stalls_at) - _now()) <= 0:
+                break
+            await asyncio.sleep(min(seconds_left, RESPONSE_TIMEOUT_SECONDS))
+        pulls.reason = "the registry does not respond"
+        pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
 
 
 def _pull_error(image: str, auth: bytes, reason: str) -> TaskRejected:

@@ -260,6 +260,35 @@ async def test_a_copy_of_a_former_tasks_container_survives_a_restart_of_the_daem
 
 
 @on_a_node
+async def test_a_task_with_a_health_check_that_succeeds_while_the_daemon_is_away_has_completed(node):
+    task = await node.run(healthcheck=HEALTH)
+    node.crash()
+
+    node.engine.exit(node.program(task).container, 0)
+
+    assert await node.until(lambda: node.state(task) > RUNNING)
+    assert (node.state(task), node.statuses[task.id].err) == (pb.TASK_STATE_COMPLETE, "")
+
+
+@pytest.mark.parametrize("removed_after", [0, 5, 19, 40])
+@on_a_node
+async def test_a_slow_creation_outlasts_a_restart_of_the_daemon_and_leaves_nothing(node, removed_after):
+    node.delete(await node.run("first"))
+    node.engine.creation_seconds = 20
+    task = node.add()
+    assert await node.until(lambda: any(name.startswith("db.") for name in node.engine._reserved_names))
+
+    node.crash()
+    await node.sleep(removed_after)
+    assert node.state(task) == RUNNING if removed_after > 20 else node.state(task) < RUNNING
+    node.delete(task)
+    await node.sleep(60)
+
+    assert len(node.programs(task)) == 1
+    assert not node.leftovers()
+
+
+@on_a_node
 async def test_kills_that_hang_delay_no_other_task(node):
     tasks = [await node.run(f"s{number}", stop_seconds=3600) for number in range(CALLS_MAX)]
 
