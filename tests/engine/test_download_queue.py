@@ -55,6 +55,9 @@ class SlowRegistry(ThreadingHTTPServer):
 
 
 class Handler(BaseHTTPRequestHandler):
+    default_request_version = "HTTP/1.0"
+    """An engine tries TLS first, and goes on only if the error has a status line."""
+
     def do_HEAD(self):
         content = self.server.files.get(self.path.rpartition("/")[2], b"")
         self.send_response(200)

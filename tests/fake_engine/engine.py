@@ -72,7 +72,7 @@ class FakeEngine:
         """The ids of containers that cannot be inspected."""
         self.away_until = 0.0
         self.creation_seconds = 0.0
-        """How long a container's name is reserved before it exists, as while a new volume is filled."""
+        """How long a labelled container has only its name, as while a new volume is filled."""
         self._reserved_names = set()
         self._loop = asyncio.get_running_loop()
         self.booted_at = self._loop.time() - 1
@@ -159,7 +159,7 @@ class FakeEngine:
 
     async def _create_slowly(self, name, config):
         """Continues if the client disconnects."""
-        if not self.creation_seconds or self._is_taken(name):
+        if not (self.creation_seconds and config.get("Labels")) or self._is_taken(name):
             return self._create(name, config)
         created = self._loop.create_future()
 

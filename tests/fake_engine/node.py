@@ -75,12 +75,16 @@ class Node:
                 return True
         return False
 
-    def add(self, name="db", desired=pb.TASK_STATE_RUNNING, networks=(), stop_seconds=0, **container):
+    def add(
+        self, name="db", desired=pb.TASK_STATE_RUNNING, networks=(), stop_seconds=0, is_job=False, **container
+    ):
         """Assigns a task for the first slot of the service."""
         labels = {"stop_seconds": str(stop_seconds)}
         spec = {"container_spec": {"image": "app:1", "labels": labels, **container}}
         task = a_task(a_service(name, id=name), 1, pb.TASK_STATE_ASSIGNED, desired, NODE_ID, spec=spec)
         task.id = f"{name}{len(self.statuses)}"
+        if is_job:
+            task.job_iteration.SetInParent()
         for network in networks:
             task.networks_attachments.add(network=network, addresses=["10.0.1.5/24"])
         self.tasks[task.id], self.statuses[task.id] = task, deepcopy(task.status)

@@ -7,6 +7,7 @@ runs on every manager except what `_lead` starts, which runs on the leader only.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -424,8 +425,9 @@ class Manager:
         desired = (leader.node_id, leader.address, self._identity())
         if self._to_leader is None or self._to_leader[0] != desired:
             if self._to_leader is not None:
-                # Calls in progress get time to finish.
-                self._closing.spawn(self._to_leader[1].close(FORWARD_SECONDS))
+                # Calls in progress get time to finish. Streams to the same leader have no reason to end.
+                is_same_leader = self._to_leader[0][:2] == desired[:2]
+                self._closing.spawn(self._to_leader[1].close(math.inf if is_same_leader else FORWARD_SECONDS))
             self._to_leader = (desired, channel(leader.address, self._identity(), target=leader.node_id))
         return self._to_leader[1]
 

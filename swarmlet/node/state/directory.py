@@ -171,7 +171,8 @@ class StateDir:
         (self.path / "runtime.json").unlink(missing_ok=True)
         self.leader_contact.unlink(missing_ok=True)
         self.forget_keys()
-        for directory in (self.certificates, self.raft, self.path / "raft.before", self.worker):
+        former_logs = (self.path / "raft.before", self.path / "raft.discarded")
+        for directory in (self.certificates, self.raft, *former_logs, self.worker):
             shutil.rmtree(directory, ignore_errors=True)
         tmpfs_owner.remove_all(self.path)
 
@@ -181,17 +182,18 @@ class StateDir:
         With `keep_aside` they are moved to raft.before: if a group that was recreated from another
         manager has removed this one, only these files may hold the old group's last changes.
         """
-        aside = self.path / "raft.before"
-        if keep_aside and not self.raft.exists():
+        aside, discarded = self.path / "raft.before", self.path / "raft.discarded"
+        shutil.rmtree(discarded, ignore_errors=True)
+        if not self.raft.exists():
             # They were moved before, and a later step failed.
             return
-        shutil.rmtree(aside, ignore_errors=True)
         if keep_aside:
-            self.move_raft(aside)
-        elif self.raft.exists():
-            # In one step: what a crash left of them would look like damage.
-            self.raft.rename(aside)
             shutil.rmtree(aside, ignore_errors=True)
+            self.move_raft(aside)
+        else:
+            # In one step: what a crash left of them would look like damage.
+            self.raft.rename(discarded)
+            shutil.rmtree(discarded, ignore_errors=True)
 
     def move_raft(self, target: Path) -> None:
         """Moves the raft files, with a copy of the keys that open them."""

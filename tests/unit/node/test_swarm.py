@@ -8,12 +8,13 @@ import itertools
 import os
 import random
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 from unittest.mock import AsyncMock
 
+import grpc
 import pytest
 
 from swarmlet.api import pb
@@ -28,6 +29,7 @@ from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.raft.state import RaftSettings
+from swarmlet.util.task_set import cancel
 from tests.freeport import free_port
 from tests.unit.node.statedirs import a_state_directory
 
@@ -284,3 +286,42 @@ async def test_a_manager_that_gets_a_workers_certificate_stops(tmp_path: Path, m
 
         await until(lambda: not (tmp_path / "b" / "raft").exists())
         assert not (tmp_path / "b" / "raft.before").exists()
+
+
+def test_the_log_of_a_superseded_group_outlasts_the_empty_one_of_a_restart(tmp_path: Path) -> None:
+    with closing(StateDir(tmp_path)) as state:
+        for content, is_superseded in ((b"last changes", True), (b"", False)):
+            state.raft.mkdir()
+            (state.raft / "journal").write_bytes(content)
+            state.forget_raft(keep_aside=is_superseded)
+
+    assert [path.name for path in tmp_path.glob("raft*")] == ["raft.before"]
+    assert (tmp_path / "raft.before" / "journal").read_bytes() == b"last changes"
+
+
+@pytest.mark.integration
+async def test_a_stream_to_the_leader_outlasts_the_renewal_of_a_certificate(
+    tmp_path: Path, monkeypatch
+) -> None:
+    async with running(tmp_path / "a", free_port()) as leader, running(tmp_path / "b", free_port()) as other:
+        made = await leader.init(pb.SwarmInitRequest())
+        await other.join(pb.SwarmJoinRequest(remote_address=made.join_address, token=made.manager_join_token))
+        spec = pb.ServiceSpec(name="web", mode={"replicated": {"replicas": 0}})
+        spec.task_template.container_spec.image = "registry.invalid/web:1"
+        await other.control().create_service(pb.CreateServiceRequest(spec=spec))
+        request = pb.ServiceLogsRequest(reference="web", options=pb.LogOptions(follow=True, stdout=True))
+
+        async def follow():
+            return [response async for response in other.control().service_logs(request)]
+
+        following = asyncio.create_task(follow())
+        calls = other.swarm.manager._to_leader[1]._active_calls
+        await until(lambda: any(isinstance(call, grpc.aio.UnaryStreamCall) for call in calls))
+        monkeypatch.setattr("swarmlet.node.manager.manager.FORWARD_SECONDS", 0.3)
+
+        await other.swarm._renewer.renew()
+        other.swarm.manager._leader_channel(other.swarm.manager.raft.leader)
+
+        ended, _ = await asyncio.wait([following], timeout=1)
+        await cancel(following)
+        assert not ended

@@ -260,8 +260,9 @@ async def test_a_copy_of_a_former_tasks_container_survives_a_restart_of_the_daem
 
 
 @on_a_node
-async def test_a_task_with_a_health_check_that_succeeds_while_the_daemon_is_away_has_completed(node):
-    task = await node.run(healthcheck=HEALTH)
+async def test_a_job_with_a_health_check_that_succeeds_while_the_daemon_is_away_has_completed(node):
+    task = node.add(desired=pb.TASK_STATE_COMPLETE, is_job=True, healthcheck=HEALTH)
+    assert await node.until(lambda: node.state(task) == RUNNING)
     node.crash()
 
     node.engine.exit(node.program(task).container, 0)
@@ -273,7 +274,6 @@ async def test_a_task_with_a_health_check_that_succeeds_while_the_daemon_is_away
 @pytest.mark.parametrize("removed_after", [0, 5, 19, 40])
 @on_a_node
 async def test_a_slow_creation_outlasts_a_restart_of_the_daemon_and_leaves_nothing(node, removed_after):
-    node.delete(await node.run("first"))
     node.engine.creation_seconds = 20
     task = node.add()
     assert await node.until(lambda: any(name.startswith("db.") for name in node.engine._reserved_names))
