@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-KERNEL = Path("/var/cache/swarmlet/kernel")
-"""Where tools/debian_kernel.sh unpacks it."""
+KERNEL = Path(os.environ.get("SWARMLET_KERNEL", "/var/cache/swarmlet/kernel"))
+"""Where tools/debian_kernel.sh unpacks it, or another Debian's in the same form."""
 OUT = Path("/out")
 """Where the command finds `Kernel.out`."""
 _QEMU = "qemu-system-x86_64"

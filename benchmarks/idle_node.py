@@ -1,0 +1,103 @@
+"""What an idle minute costs a node with each balancer, in Debian's stock kernel under QEMU.
+
+The node is an only manager's daemon, and a data plane with containers on one network, each of its own service.
+They are namespaces, so no engine is counted. QEMU's clock advances by a nanosecond for each instruction, so the
+time that all threads have run counts their instructions, with those of the kernel's own threads.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from benchmarks.harness import Report, run
+from benchmarks.stock_kernel import run_inside
+from swarmlet.network.dataplane import REPAIR_SECONDS
+from tests.clusters.prerequisites import PeerMissing
+from tests.ipvs.qemu import why_not
+from tests.network.dataplane_host import dataplane_host, network, service, task
+
+CONTAINER_COUNTS = (10, 40, 100)
+BALANCERS = ("ipvs", "nftables")
+
+
+def thread_statistics() -> dict[Path, tuple[int, int]]:
+    """Returns the nanoseconds that each thread of the machine has run, and how often it was woken."""
+    statistics = {}
+    for path in Path("/proc").glob("[0-9]*/task/*/schedstat"):
+        with suppress(OSError):
+            nanoseconds, _, wakeups = map(int, path.read_text().split())
+            statistics[path] = nanoseconds, wakeups
+    return statistics
+
+
+async def idle_minute() -> dict[str, int]:
+    before = thread_statistics()
+    await asyncio.sleep(60)
+    after = thread_statistics()
+    nanoseconds, wakeups = (
+        sum(values[column] - before.get(path, (0, 0))[column] for path, values in after.items())
+        for column in range(2)
+    )
+    return {"million instructions": round(nanoseconds / 1e6), "wake-ups": wakeups}
+
+
+@contextmanager
+def only_manager() -> Iterator[None]:
+    with TemporaryDirectory() as directory:
+        swarmlet, socket = [sys.executable, "-m", "swarmlet"], Path(directory, "socket")
+        options = [f"--state-dir={directory}/state", f"--socket={socket}", "--runtime=process"]
+        with subprocess.Popen([*swarmlet, "daemon", *options], stdout=sys.stderr) as daemon:
+            try:
+                while not socket.exists() and daemon.poll() is None:
+                    time.sleep(0.1)
+                init = [f"--host=unix://{socket}", "swarm", "init", "--advertise-addr=127.0.0.1"]
+                subprocess.run([*swarmlet, *init], stdout=sys.stderr, check=True)
+                yield
+            finally:
+                daemon.terminate()
+
+
+async def measure_inside(balancer: str) -> dict[str, dict[str, int]]:
+    costs = {}
+    async with dataplane_host(balancer) as node:
+        for count in CONTAINER_COUNTS:
+            hosts = range(10, 10 + count)
+            services = [service(host, [1], [task(100 + host, node.node_id, [1])]) for host in hosts]
+            await node.plane.apply(node.table(services, [network(0), network(1)]))
+            for host in hosts[len(node.containers) :]:
+                await node.start_container(100 + host, [1])
+            await node.until_plugged()
+            repairs = node.plane._background.spawn(node.plane._repair_loop())
+            # The first checks follow our own writes, and idle threads end.
+            await asyncio.sleep(4 * REPAIR_SECONDS)
+            costs[f"{balancer}, {count} containers"] = await idle_minute()
+            repairs.cancel()
+    return costs
+
+
+async def measure(arguments: argparse.Namespace, report: Report) -> None:
+    if reason := why_not():
+        raise PeerMissing(reason)
+    for balancer in [arguments.balancer] if arguments.balancer else BALANCERS:
+        output = run_inside("benchmarks.idle_node", ["--inside", balancer], timeout=3600)
+        for case, costs in json.loads(output.splitlines()[-1]).items():
+            for unit, cost in costs.items():
+                report.figure(f"{case}: {unit}", cost)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] != ["--inside"]:
+        parser = argparse.ArgumentParser(prog="python -m benchmarks.idle_node", description=__doc__)
+        parser.add_argument("--balancer", choices=BALANCERS, help="measure only this one")
+        raise SystemExit(run("idle_node", measure, parser))
+    with only_manager():
+        print(json.dumps(asyncio.run(measure_inside(sys.argv[2]))))
