@@ -317,11 +317,12 @@ async def test_a_stream_to_the_leader_outlasts_the_renewal_of_a_certificate(
         following = asyncio.create_task(follow())
         calls = other.swarm.manager._to_leader[1]._active_calls
         await until(lambda: any(isinstance(call, grpc.aio.UnaryStreamCall) for call in calls))
+        (stream,) = (call for call in calls if isinstance(call, grpc.aio.UnaryStreamCall))
         monkeypatch.setattr("swarmlet.node.manager.manager.FORWARD_SECONDS", 0.3)
 
         await other.swarm._renewer.renew()
         other.swarm.manager._leader_channel(other.swarm.manager.raft.leader)
 
-        ended, _ = await asyncio.wait([following], timeout=1)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(asyncio.shield(stream.code()), 1)
         await cancel(following)
-        assert not ended
