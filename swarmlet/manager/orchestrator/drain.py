@@ -24,6 +24,7 @@ from swarmlet.manager.orchestrator.replacement import LEAVE_WAIT_MAX
 from swarmlet.manager.orchestrator.slot_updates import waits_for_node
 from swarmlet.manager.orchestrator.tasks import awaits_turn, is_drained, is_over
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.rules.nodes.availability import availability_for
 from swarmlet.rules.nodes.departure import EVACUATE_SECONDS, is_shutting_down
 from swarmlet.rules.tasks.slot_tasks import grace_of, is_awaited, slot_order
 from swarmlet.rules.tasks.waits import is_stopping, waits_for_busy_node
@@ -33,8 +34,8 @@ from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.watch import ObjectChange
 
 KEY = "drains"
-MOVES_MAX = 2
-"""How many tasks leave one node at a time."""
+MOVES_MIN, MOVES_MAX = 2, 12
+"""As many tasks leave a node at a time as the available nodes have processors, within these limits."""
 STEP_TIME_MAX = timedelta(seconds=7)
 """How long a step of a move counts towards the limit without a report. Nodes explain a wait after 5 s."""
 STOP_TIME_MAX = timedelta(seconds=1)
@@ -100,8 +101,9 @@ class Drainer:
                 yield from drains[-1].read(tasks)
             yield
         needed = {service_id for drain in drains for service_id in drain.needed_by_moves()}
+        pace = _pace(view) if drains else 0
         for drain in drains:
-            yield from drain.run(needed)
+            yield from drain.run(needed, pace)
         self._watched = watched
 
 
@@ -151,12 +153,12 @@ class _NodeDrain:
             if self._needs[move.old.service_id] and self._is_yet_to_be_ready(move):
                 yield from self._needs[move.old.service_id]
 
-    def run(self, needed: set[str]) -> Iterator[None]:
-        """Plans which tasks leave or stop now. Those of the services with the ids in `needed` stay."""
+    def run(self, needed: set[str], pace: int) -> Iterator[None]:
+        """Plans which tasks leave or stop now, `pace` at a time. The services with the ids in `needed` stay."""
         tasks, moves = self._tasks, list(self._moves.values())
         waiting = list(filter(awaits_turn, tasks))
         replicas = [task for task in waiting if task.slot]
-        limit = self._limit([task for task in tasks if task.slot and is_running(task)])
+        limit = max(pace, self._shutdown_pace([task for task in tasks if task.slot and is_running(task)]))
         yield from self._allow_stops(moves, limit)
         self._give_turns(replicas, moves, limit, set(needed))
         has_others = any(is_occupying(task) for task in tasks if task.slot or task.HasField("job_iteration"))
@@ -234,13 +236,13 @@ class _NodeDrain:
             is_other_coming |= is_awaited(task) and bool(task.takes_place_of) and not _is_blocked(task)
         return is_other_coming and is_ready(old)
 
-    def _limit(self, replicas: list[pb.Task]) -> int:
-        """Returns how many tasks may move at a time: in a shutdown, enough to meet its deadline."""
+    def _shutdown_pace(self, replicas: list[pb.Task]) -> int:
+        """Returns how many tasks must move at a time to meet the deadline of a shutdown; 0 without one."""
         last = max(filter(None, map(self._deadline, replicas)), default=None)
         if last is None:
-            return MOVES_MAX
+            return 0
         rounds = max((last - PREPARE_MARGIN - self._now) / MOVE_TIME, 1)
-        return max(MOVES_MAX, math.ceil(len(replicas) / rounds))
+        return math.ceil(len(replicas) / rounds)
 
     def _deadline(self, task: pb.Task) -> datetime | None:
         """Returns when the task must be told to stop, to end before its host does; None in a mere drain."""
@@ -264,6 +266,18 @@ class _NodeDrain:
 
     def _mark(self, task: pb.Task, drain: pb.TaskDrain) -> None:
         self._plan.edits.append(_merge(task.id, drain))
+
+
+def _pace(view: Tables) -> int:
+    """Returns how many tasks may leave a node at a time."""
+    processors = 0
+    for node in view.nodes:
+        is_active = availability_for(node, pb.EndpointSpec()) == pb.NODE_AVAILABILITY_ACTIVE
+        if is_active and node.status.state == pb.NODE_STATE_READY and not is_shutting_down(node):
+            processors += node.description.resources.nano_cpus // 10**9
+        if processors >= MOVES_MAX:
+            return MOVES_MAX
+    return max(processors, MOVES_MIN)
 
 
 def _drain_inputs(node: pb.Node) -> object:

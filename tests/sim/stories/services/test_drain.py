@@ -6,11 +6,13 @@ import asyncio
 import os
 import random
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import yaml
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying, is_running
+from swarmlet.manager.orchestrator import drain
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
 from tests.simulated import Behaviour
@@ -176,3 +178,25 @@ async def test_detach_false_requires_a_drain_and_warns_of_a_lost_quorum(swarm):
     assert refused.status == 1 and "use it with --availability drain" in refused.stderr
 
     assert "the managers have no majority" in (await swarm.run(DRAIN.replace("w0", "m0"))).stderr
+
+
+@story(swarm, workers=2)
+async def test_nodes_with_eight_processors_drain_in_half_the_time_of_two_moves_at_a_time(swarm):
+    for name in ("w0", "w1"):
+        swarm.world.hosts[name].engine.cpus = 8
+        swarm.world.crash(name, power=False)
+        swarm.world.start(name)
+    await asyncio.sleep(10)
+    await swarm.fill("w0", **{f"app{number}": app(replicas=2) for number in range(22)})
+    clock, seconds = asyncio.get_running_loop().time, []
+
+    for moves_max, source, target in ((2, "w0", "w1"), (drain.MOVES_MAX, "w1", "w0")):
+        await swarm.run("node update --availability pause m0")
+        await swarm.run(f"node update --availability active {target}")
+        assert len(swarm.on(source)) == 44
+        with mock.patch.object(drain, "MOVES_MAX", moves_max):
+            began = clock()
+            await swarm.run(f"node update --availability drain --detach=false {source}")
+            seconds.append(clock() - began)
+
+    assert seconds[1] <= seconds[0] / 2, seconds

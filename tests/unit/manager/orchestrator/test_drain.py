@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying, is_running
-from swarmlet.manager.orchestrator.drain import MOVES_MAX
+from swarmlet.manager.orchestrator.drain import MOVES_MAX, MOVES_MIN
 from swarmlet.rules.nodes.departure import EVACUATE_SECONDS
 from tests.builders import a_global_service, a_node, a_service
 from tests.unit.manager.harness import Cluster
@@ -33,12 +33,12 @@ def services(count, image="image", **template):
 class FullNode(Cluster):
     """All services run on one node. A second node is empty."""
 
-    def __init__(self, *objects):
+    def __init__(self, *objects, other_cpus=1):
         self.node = a_node("full")
         super().__init__(self.node, *objects)
         self.checks.clear()
         self.run(4000)
-        self.add(a_node("other"))
+        self.add(a_node("other", cpus=other_cpus))
         self.run(5)
         self.most_down = 0
         self.stopped_after = {}
@@ -66,7 +66,17 @@ def test_only_a_few_services_are_down_at_a_time(cause):
     with FullNode(*services(10)) as cluster:
         cluster.empty(4, cause)
 
-        assert cluster.most_down == MOVES_MAX
+        assert cluster.most_down == MOVES_MIN
+
+
+@pytest.mark.parametrize(("processors", "moves"), [(2, 2), (8, 8), (64, MOVES_MAX)])
+def test_the_pace_follows_the_processors_of_the_available_nodes(processors, moves):
+    with FullNode(*services(20), other_cpus=processors) as cluster:
+        cluster.add(a_node("paused", cpus=64, availability=pb.NODE_AVAILABILITY_PAUSE))
+        cluster.add(a_node("down", cpus=64, state=pb.NODE_STATE_DOWN))
+        cluster.empty(8)
+
+        assert cluster.most_down == moves
 
 
 def test_a_task_stops_only_when_its_successor_is_prepared():
@@ -85,7 +95,7 @@ def test_successors_that_are_prepared_together_take_over_in_turn():
             cluster.report(task, pb.TASK_STATE_READY)
         cluster.empty(2)
 
-        assert cluster.most_down == MOVES_MAX
+        assert cluster.most_down == MOVES_MIN
 
 
 @pytest.mark.parametrize(
@@ -93,7 +103,7 @@ def test_successors_that_are_prepared_together_take_over_in_turn():
     [("endless pull", {}, 8), ("slow start", {}, 8), ("image", ONLY_HERE, 1)],
 )
 def test_slow_or_unplaceable_tasks_hold_up_no_others(image, template, seconds):
-    with FullNode(*services(MOVES_MAX, image, **template), service("web")) as cluster:
+    with FullNode(*services(MOVES_MIN, image, **template), service("web")) as cluster:
         cluster.empty(121)
 
         assert cluster.stopped_after["web"] < seconds
@@ -108,7 +118,7 @@ def test_slow_or_unplaceable_tasks_hold_up_no_others(image, template, seconds):
     ],
 )
 def test_a_busy_node_gets_no_further_moves_for_a_while(reason, seconds):
-    with FullNode(*services(MOVES_MAX, "endless pull"), service("web")) as cluster:
+    with FullNode(*services(MOVES_MIN, "endless pull"), service("web")) as cluster:
         cluster.set_node(cluster.node, **DRAIN)
         cluster.run(5)
 
@@ -149,7 +159,7 @@ def test_a_dependency_stays_until_the_successors_of_its_dependents_are_ready():
 
 
 def test_tasks_that_are_slow_to_stop_hold_up_no_others():
-    with FullNode(*services(MOVES_MAX, "stubborn"), service("web")) as cluster:
+    with FullNode(*services(MOVES_MIN, "stubborn"), service("web")) as cluster:
         cluster.empty(10)
 
         assert cluster.stopped_after["web"] < 2
@@ -165,7 +175,7 @@ def test_a_shutdown_speeds_up_to_meet_its_deadline():
     with FullNode(*services(50, "sluggish")) as cluster:
         cluster.empty(EVACUATE_SECONDS - 15, SHUTDOWN)
 
-        assert MOVES_MAX < cluster.most_down < 25
+        assert MOVES_MIN < cluster.most_down < 25
 
 
 def test_a_shutdown_leaves_each_task_its_grace_period_under_a_new_leader_too():
@@ -247,4 +257,4 @@ def test_no_further_successor_is_created_during_slow_handovers():
         cluster.run(12)
 
         assert not cluster.view.tasks.find("state", pb.TASK_STATE_READY)
-        assert cluster.most_down == MOVES_MAX
+        assert cluster.most_down == MOVES_MIN
