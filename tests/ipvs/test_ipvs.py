@@ -64,6 +64,13 @@ class TestIpvs(BalancerConformance):
         with IpvsSocket() as ipvs:
             return [ipvs.tcp_timeout_seconds(), idle_tcp_seconds()]
 
+    def test_the_estimator_runs_only_while_traffic_is_counted(self, bench: Bench) -> None:
+        for counts_traffic in (False, True):
+            bench.caller.run(lambda is_on=counts_traffic: IpvsBalancer(counts_traffic=is_on).sync([]))
+
+            setting = bench.caller.run(Path("/proc/sys/net/ipv4/vs/run_estimation").read_text)
+            assert int(setting) == counts_traffic
+
     def test_a_draining_backend_has_no_weight(self, bench: Bench) -> None:
         bench.sync(bench.service("one"))
 

@@ -43,7 +43,7 @@ class Choice(NamedTuple):
     balances_ipv6: bool
 
 
-def choose_balancer(wanted: str = AUTO) -> Choice:
+def choose_balancer(wanted: str = AUTO, *, counts_traffic: bool = False) -> Choice:
     """Returns the `wanted` balancer; by default IPVS if kernel and programs support it, else nftables.
 
     nftables balances IPv6 in both cases. Blocking. Raises FailedPrecondition when the host has no such one.
@@ -57,7 +57,7 @@ def choose_balancer(wanted: str = AUTO) -> Choice:
     nftables = partial(NftablesOfFamily, IPV4) if why_not else NftablesBalancer
 
     def ipvs() -> Balancer:
-        ipv4 = WithForwarded(IpvsBalancer())
+        ipv4 = WithForwarded(IpvsBalancer(counts_traffic=counts_traffic))
         return ipv4 if why_not else DualStack(ipv4, NftablesOfFamily(IPV6))
 
     def ipvs_first() -> Balancer:

@@ -72,8 +72,9 @@ class IpvsBalancer:
 
     name = "ipvs"
 
-    def __init__(self) -> None:
+    def __init__(self, *, counts_traffic: bool = True) -> None:
         """Checks that the kernel has IPVS and ipsets. Raises FailedPrecondition if not."""
+        self._counts_traffic = counts_traffic
         with IpvsSocket():
             pass
         self._marks = IpSet(CHAIN, ADDRESSES)
@@ -120,6 +121,7 @@ class IpvsBalancer:
         self._services = None
         with IpvsSocket() as ipvs:
             ipvs.write_settings()
+        ipvs_netlink.set_estimation(is_on=self._counts_traffic)
         _write_routes(_local_routes(desired))
         if marked is None:
             self._marks.make()

@@ -187,6 +187,19 @@ def has_settings() -> bool:
     return _SETTINGS_DIRECTORY.exists()
 
 
+def set_estimation(*, is_on: bool) -> None:
+    """Starts or stops the namespace's estimator. Raises BalancerFailed.
+
+    Without it, the counters that are read do not advance. Since Linux 6.2, it wakes 25 times a second.
+    """
+    try:
+        # Older kernels than 5.16 lack the setting.
+        if (setting := _SETTINGS_DIRECTORY / "run_estimation").exists():
+            setting.write_text(str(int(is_on)))
+    except OSError as error:
+        raise BalancerFailed(f"IPVS cannot be set up: {error}") from error
+
+
 class IpvsSocket:
     """A netlink socket to IPVS, in the namespace of the thread that creates it. One thread at a time."""
 

@@ -112,6 +112,7 @@ def network_of(
         standalone_changed=standalone_changed,
         cut_off_seconds=cut_off_seconds,
         desired_balancer=config.balancer,
+        counts_traffic=bool(config.metrics_addr),
     )
 
 
@@ -157,6 +158,8 @@ class NodeNetwork:
     cut_off_seconds: Callable[[], float] = lambda: 0.0
     """For how long the node has had no session with the leader."""
     desired_balancer: str = "auto"
+    counts_traffic: bool = False
+    """Whether IPVS counts the traffic of service addresses, which only the metrics read."""
     without_overlays: str = field(init=False, default="")
     """Why tasks cannot be on overlay networks here; empty when they can."""
     without_encryption: str = field(init=False, default="")
@@ -390,7 +393,7 @@ class NodeNetwork:
         try:
             choice = await asyncio.to_thread(importlib.import_module, "swarmlet.network.balancer.factory")
             name, make_balancer, balances_ipv6 = await asyncio.to_thread(
-                choice.choose_balancer, self.desired_balancer
+                choice.choose_balancer, self.desired_balancer, counts_traffic=self.counts_traffic
             )
             plane: KernelDataplane = kernel.KernelDataplane(
                 node_id=self.node_id,

@@ -16,7 +16,7 @@ class Found:
 @pytest.fixture(autouse=True)
 def kernel_with_both(monkeypatch):
     monkeypatch.setattr(factory, "why_no_ipv6", lambda: "")
-    monkeypatch.setattr(factory, "IpvsBalancer", lambda: Found("ipvs"))
+    monkeypatch.setattr(factory, "IpvsBalancer", lambda **_: Found("ipvs"))
     monkeypatch.setattr(factory, "NftablesBalancer", lambda: Found("nftables"))
     monkeypatch.setattr(factory, "DualStack", lambda ipv4, _ipv6: ipv4)
     monkeypatch.setattr(factory, "NftablesOfFamily", lambda _family: Found("nftables"))
