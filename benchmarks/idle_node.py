@@ -1,8 +1,8 @@
 """What an idle minute costs a node with each balancer, in Debian's stock kernel under QEMU.
 
-The node is an only manager's daemon, and a data plane with containers on one network, each of its own service.
-They are namespaces, so no engine is counted. QEMU's clock advances by a nanosecond for each instruction, so the
-time that all threads have run counts their instructions, with those of the kernel's own threads.
+The node is an only manager's daemon, and a data plane with containers on one network, each of its own
+service. They are namespaces, so no engine is counted. QEMU's clock advances by a nanosecond for each
+instruction, so the time that all threads have run counts their instructions, the kernel's threads included.
 """
 
 from __future__ import annotations

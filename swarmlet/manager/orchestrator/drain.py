@@ -154,7 +154,7 @@ class _NodeDrain:
                 yield from self._needs[move.old.service_id]
 
     def run(self, needed: set[str], pace: int) -> Iterator[None]:
-        """Plans which tasks leave or stop now, `pace` at a time. The services with the ids in `needed` stay."""
+        """Plans which tasks leave or stop now, `pace` at a time. Services with an id in `needed` stay."""
         tasks, moves = self._tasks, list(self._moves.values())
         waiting = list(filter(awaits_turn, tasks))
         replicas = [task for task in waiting if task.slot]
