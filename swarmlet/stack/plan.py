@@ -24,6 +24,7 @@ from swarmlet.control.validation.import_guard import (
     saved_import_guard,
 )
 from swarmlet.control.validation.network_spec import differences
+from swarmlet.control.validation.other_stacks import other_data_refusal
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.rules.routes.spec import route_name
@@ -152,6 +153,16 @@ def make_plan(
 
     `remove` are the names of services. `force` overwrites data that was changed outside the stack.
     """
+    conflicts = [
+        other_data_refusal(change.kind, change.spec.name, owner)
+        for change in _payload_changes(stack, state)
+        if change.is_new_version and (owner := state.other_owners.get((change.kind, change.spec.name)))
+    ]
+    stack = replace(
+        stack,
+        secrets=[spec for spec in stack.secrets if ("secret", spec.name) not in state.other_owners],
+        configs=[spec for spec in stack.configs if ("config", spec.name) not in state.other_owners],
+    )
     payloads = [*_payload_changes(stack, state)]
     ids = _lasting_ids(state, payloads)
     kept = {key: _kept_versions(state, spec.name) for key, spec in stack.services.items()}
@@ -163,6 +174,7 @@ def make_plan(
     removed = [state.services[name] for name in sorted(remove) if name in state.services]
     moves = plan_moves(state, specs, stack.needs, removed)
     keys, problems = check(stack, state, specs, removed, {route_name(move.route) for move in moves})
+    problems += conflicts
     if not force:
         problems += _overwritten(payloads)
     left_out = {

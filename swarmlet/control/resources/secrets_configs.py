@@ -24,6 +24,7 @@ from swarmlet.control.references import find_named
 from swarmlet.control.resources.service_admission import NewData, Scope, admit
 from swarmlet.control.resources.services import store_changed
 from swarmlet.control.validation.admission import AdmissionChecks
+from swarmlet.control.validation.other_stacks import other_data_refusal, other_owner
 from swarmlet.control.validation.secret_config_spec import (
     outside_stack,
     validate_content,
@@ -202,8 +203,8 @@ def _change(
 
     Data and a template driver that the request leaves out stay, but a driver without a name removes the
     present one; labels are always replaced. Raises Conflict when the request's version is not the present
-    one, FailedPrecondition when a stack would undo a change made outside it or a service may not be
-    updated, and InvalidArgument.
+    one, FailedPrecondition when a stack would undo a change made outside it or replace another stack's data,
+    or a service may not be updated, and InvalidArgument.
     """
     if found.version.index != request.version or found.replaced_by:
         raise Conflict("update out of sequence")
@@ -215,6 +216,11 @@ def _change(
             check(transaction.view, latest.spec.name, latest.spec.data)
     has_new_data = latest.spec.data != found.spec.data
     if request.from_stack:
+        stack = request.spec.labels.get(STACK_LABEL, "")
+        if owner := other_owner(found.spec, stack, transaction.view.services):
+            if _content(latest) != _content(found):
+                raise FailedPrecondition(other_data_refusal(table.kind, found.spec.name, owner))
+            return
         if has_new_data and found.changed_outside_stack and not request.force:
             raise FailedPrecondition(outside_stack(table.kind, found.spec.name, "changed"))
         latest.changed_outside_stack = False
