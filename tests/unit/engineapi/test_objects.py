@@ -95,6 +95,30 @@ async def test_dockers_stack_deploy_does_not_undo_a_change_made_outside_the_stac
         assert (status, "changed outside the stack" in found["message"]) == (400, True)
 
 
+@pytest.mark.parametrize(("data", "expected"), [("b3RoZXI=", 400), ("bGl2ZQ==", 200)])
+async def test_dockers_stack_deploy_leaves_the_secret_of_another_stack_alone(
+    data: str, expected: int
+) -> None:
+    label = "com.docker.stack.namespace"
+    async with an_api() as api:
+        made = await api.post(
+            "/secrets/create", {"Name": "key", "Labels": {label: "shop"}, "Data": "bGl2ZQ=="}
+        )
+        file = {"Name": "key", "UID": "0", "GID": "0", "Mode": 0o444}
+        container = {"Image": "web", "Secrets": [{"SecretID": made["ID"], "SecretName": "key", "File": file}]}
+        web = {"Name": "shop_web", "Labels": {label: "shop"}, "TaskTemplate": {"ContainerSpec": container}}
+        await api.post("/services/create", web)
+        before = await api.get("/secrets/key")
+
+        status, _ = await api.send_request(
+            "POST",
+            f"/secrets/key/update?version={before['Version']['Index']}",
+            {"Name": "key", "Labels": {label: "staging"}, "Data": data},
+        )
+
+        assert (status, await api.get("/secrets/key")) == (expected, before)
+
+
 async def test_network_is_made_as_docker_asks_for_it() -> None:
     async with an_api() as api:
         requested = {

@@ -20,7 +20,9 @@ async def deploy(operator, name, data, status=0):
     web = service("ok:1", **{section: ["key"]})
     key = {"name": "api_key", "file": "./key.txt"}
     file.write_text(yaml.safe_dump({"services": {"web": web}, section: {"key": key}}))
-    return await run(operator, operator.case["command"].replace("NAME", name).replace("FILE", str(file)), status)
+    return await run(
+        operator, operator.case["command"].replace("NAME", name).replace("FILE", str(file)), status
+    )
 
 
 def data_of(operator, name):
