@@ -125,8 +125,6 @@ def cli(ctx: click.Context, host: str | None, context: str | None, timeout: int,
     if host == "":
         # As from a variable that is not set: the current context may be another swarm than was meant.
         raise CliError('unable to parse host "": want ssh://user@host, unix:///path/to/socket or a path')
-    if context == "":
-        raise CliError('--context is empty: name one of those that "swarmlet context ls" shows')
     if host and context:
         raise CliError("conflicting options: either specify --host or --context, not both")
     is_patient = ctx.get_parameter_source("timeout") is not click.core.ParameterSource.DEFAULT

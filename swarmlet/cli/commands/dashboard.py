@@ -9,7 +9,6 @@ from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.values import DURATION, parse_positive_duration
 from swarmlet.client import pb
-from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import print_each, warn
 
@@ -105,7 +104,7 @@ def create(
     import time
 
     if expires == 0:
-        raise CliError("--expires must be more than 0: leave it out for a token that never expires")
+        warn([f'with --expires 0s the token never expires: "swarmlet dashboard token rm {args[0]}" ends it'])
     _warn_of_shell(role, shell)
     secret = secrets.token_urlsafe(32)
     access_token = pb.AccessToken(

@@ -40,7 +40,6 @@ COMMONEST = [
     ("service update --env A=1 web", 'Did you mean "--env-add"?'),
     ("service update --env-file app.env web", 'Did you mean "--env-add"?'),
     ("service ls --timeout 5s", "--timeout belongs before the command: swarmlet --timeout ... service ls"),
-    ("dashboard token create --expires 0s ann", "leave it out for a token that never expires"),
     ("service ps wbe", 'Did you mean "web"?'),
     ("node inspect manger1", 'Did you mean "manager1"?'),
     ("stack deploy stack.yml shop", 'Did you mean "swarmlet stack deploy -c stack.yml shop"?'),
@@ -168,3 +167,10 @@ def test_a_shell_for_a_viewer_warns_that_it_shows_secrets(daemon: FakeDaemon, co
 
     assert "can read the secrets" in daemon.run(*words, "viewer").stderr
     assert "can read the secrets" not in daemon.run(*words, "operator").stderr
+
+
+def test_a_token_that_expires_after_no_time_warns_that_it_never_expires(daemon: FakeDaemon) -> None:
+    words = ["dashboard", "token", "create", "ann", "--expires"]
+
+    assert "never expires" in daemon.run(*words, "0s").stderr
+    assert "never expires" not in daemon.run(*words, "1h").stderr

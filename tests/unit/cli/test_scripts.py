@@ -63,9 +63,12 @@ def test_a_command_that_reaches_no_host_keeps_the_learned_managers(line):
     assert contexts.current_hosts_of("prod") == list(managers)
 
 
-@pytest.mark.parametrize("flag", ["--host", "--context"])
-def test_an_unset_variable_does_not_choose_the_current_swarm(flag):
-    assert "current.sock" not in run(flag, "", "stack", "rm", "shop").output
+def test_an_empty_host_does_not_choose_the_current_swarm():
+    assert "current.sock" not in run("--host", "", "stack", "rm", "shop").output
+
+
+def test_an_empty_context_is_the_current_one():
+    assert "current.sock" in run("--context", "", "node", "ls").output
 
 
 @pytest.mark.parametrize(
