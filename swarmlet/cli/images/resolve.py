@@ -61,19 +61,26 @@ def put_images(
     specs: Collection[pb.ServiceSpec],
     existing: Mapping[str, pb.Service],
     given: Mapping[str, Any],
+    *,
+    follows_file: bool = True,
 ) -> dict[str, PinnedImage]:
     """Puts the services' images, and the credentials for them, into their specs.
 
     Looks up each image as --resolve-image says, and warns of images that could not be pinned. Returns
     what was found, by service. Raises CliError if a service would stay on its old digest for want of a login.
+
+    Without `follows_file`, a service whose image is not looked up again keeps one that `service update` has
+    set, as with Docker's `stack deploy`.
     """
     images = {spec.name: spec.labels[IMAGE_LABEL] for spec in specs}
     with_auth = given["with_registry_auth"]
     auths = {image: registry_auth(image) if with_auth else b"" for image in set(images.values())}
     lookups = {name: Lookup(image, auths[image], existing.get(name)) for name, image in images.items()}
-    before = {name: _pinned_before(existing.get(name), image) for name, image in images.items()}
-    kept = {name: image for name, image in before.items() if image is not None}
     when = given["resolve_image"]
+    before = {name: _deployed_image(existing.get(name), image) for name, image in images.items()}
+    if follows_file or when == "always":
+        before = {name: _if_version_of(before[name], image) for name, image in images.items()}
+    kept = {name: image for name, image in before.items() if image is not None}
     requested = [lookup for name, lookup in lookups.items() if when == "always" or name not in kept]
     _resolve_all(client, requested, send_request=when != "never")
     errors = filter(None, (outdated_error(lookup.found, lookup.current) for lookup in requested))
@@ -233,16 +240,23 @@ def _is_missed(found: PinnedImage, before: PinnedImage) -> bool:
     return bool(found.reason) and not is_unpinned(before.name)
 
 
-def _pinned_before(current: pb.Service | None, image: str) -> PinnedImage | None:
-    """The image that the service runs, if the file still names the same one."""
+def _deployed_image(current: pb.Service | None, image: str) -> PinnedImage | None:
+    """Returns the image that the service runs, if the file names the same `image` as at its last deployment.
+
+    It may be quite another one, because `service update --image` leaves the label as it is.
+    """
     if current is None or current.spec.labels.get(IMAGE_LABEL) != image:
         return None
     task = current.spec.task_template
-    running = task.container_spec.image
-    # `service update --image` leaves the label as it is.
-    if not (_is_build_of(running, image) or f"{with_tag(running)}@".startswith(f"{with_tag(image)}@")):
+    return PinnedImage(task.container_spec.image, tuple(task.placement.platforms))
+
+
+def _if_version_of(running: PinnedImage | None, image: str) -> PinnedImage | None:
+    """Returns `running` if it is the file's `image`, with or without a digest, or a pushed build of it."""
+    if running is None:
         return None
-    return PinnedImage(running, tuple(task.placement.platforms))
+    is_same_tag = f"{with_tag(running.name)}@".startswith(f"{with_tag(image)}@")
+    return running if is_same_tag or _is_build_of(running.name, image) else None
 
 
 def _is_build_of(running: str, image: str) -> bool:

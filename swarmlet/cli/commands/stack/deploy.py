@@ -53,7 +53,9 @@ def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[
         if change.spec.name not in built:
             by_resolution.setdefault(when, []).append(change.spec)
     for when, specs in by_resolution.items():
-        put_images(client, specs, state.services, {**given, "resolve_image": when})
+        put_images(
+            client, specs, state.services, {**given, "resolve_image": when}, follows_file=stack.is_project
+        )
     overwritten = result_of(overwritten_settings(cluster, plan, state))
     return replace(plan, warnings=[*plan.warnings, *overwritten]), state
 

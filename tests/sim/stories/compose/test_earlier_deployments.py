@@ -58,6 +58,26 @@ async def test_up_deploys_the_image_of_the_file_after_another_was_set_by_hand(op
 
 @story(
     on_workers,
+    {"resolve": "never", "file": "ok:1", "image": "ok:2"},
+    {"resolve": "changed", "file": "ok:1", "image": "ok:2"},
+    {"resolve": "always", "file": "ok:1", "image": "ok:1"},
+    {"resolve": "never", "file": "ok:3", "image": "ok:3"},
+)
+async def test_stack_deploy_keeps_an_image_that_was_set_by_hand_as_docker_does(operator):
+    file = operator._directory / "stack.yaml"
+    deploy = f"stack deploy --resolve-image {operator.case['resolve']} -c {file} shop"
+    file.write_text("services: {web: {image: 'ok:1'}}")
+    await run(operator, deploy)
+    await run(operator, "service update --no-resolve-image --image ok:2 shop_web")
+    file.write_text(f"services: {{web: {{image: '{operator.case['file']}', environment: [A=1]}}}}")
+
+    await run(operator, deploy)
+
+    assert images(operator, "shop_web") == [operator.case["image"]]
+
+
+@story(
+    on_workers,
     {"command": "compose -p shop rollback"},
     {"command": "stack rollback shop"},
     {"command": "service rollback --to 1 shop_web"},

@@ -257,9 +257,9 @@ def test_a_deploy_keeps_a_concurrent_change_by_the_autoscaler(
         with transaction.edit(cluster.service("shop_web")) as web:
             web.spec.mode.replicated.replicas = 3
 
-    def put_slowly(*args: Any) -> None:
+    def put_slowly(*args: Any, **options: Any) -> None:
         asyncio.run_coroutine_threadsafe(cluster.fixture.store.update(scale), cluster.loop).result()
-        put_images(*args)
+        put_images(*args, **options)
 
     monkeypatch.setattr(stack_deploy, "put_images", put_slowly)
     deploy(cluster, text.replace("image: a", "image: b"), "--detach")
