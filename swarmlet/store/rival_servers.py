@@ -31,7 +31,7 @@ class RivalServers:
             rivals = [
                 other
                 for tasks in self.users_of(name)
-                if self._excludes(task, tasks[0])
+                if self._excludes(task, tasks[0], name)
                 for other in tasks
                 if self._program(other).opens(other, program, directory)
             ]
@@ -55,10 +55,12 @@ class RivalServers:
             return service.spec
         return pb.ServiceSpec(name=task.service_name, labels=task.service_labels, task_template=task.spec)
 
-    def _excludes(self, task: pb.Task, other: pb.Task) -> bool:
+    def _excludes(self, task: pb.Task, other: pb.Task, name: str) -> bool:
         """Whether the programs exclude each other. The orchestrator keeps a service's replicas apart."""
         are_siblings = task.service_id == other.service_id and not (task.one_off or other.one_off)
-        return task.id != other.id and not are_siblings and self._program(task).excludes(self._program(other))
+        if task.id == other.id or are_siblings:
+            return False
+        return self._program(task).excludes(self._program(other), name)
 
     def _program(self, task: pb.Task) -> Program:
         key = _key_of(task)

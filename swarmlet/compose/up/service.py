@@ -18,8 +18,7 @@ from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.kinds import LOCAL, Mount
 from swarmlet.compose.up.names import service_name
 from swarmlet.rules.data.project_files import PART_BYTES, is_folder
-from swarmlet.rules.data.volumes import written_volumes
-from swarmlet.rules.data.writers import second_writer_refusal
+from swarmlet.rules.data.writers import set_default_writer
 from swarmlet.util.quantities import parse_bytes
 
 ENGINE_SOCKET = "/var/run/docker.sock"
@@ -295,8 +294,4 @@ def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
     elif not task.placement.HasField("pin_volumes") and not task.placement.sticky_volumes:
         # Also without mounts: Compose keeps the volumes that an image declares.
         task.placement.pin_volumes = True
-    is_undecided = is_replicated and not task.placement.HasField("single_writer")
-    if is_undecided and written_volumes(task):
-        task.placement.single_writer = True
-        if second_writer_refusal(spec):
-            task.placement.ClearField("single_writer")
+    set_default_writer(spec)

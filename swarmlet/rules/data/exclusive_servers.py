@@ -19,7 +19,8 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.data.data_directories import DataDirectory, data_directory, database_mounts
 from swarmlet.rules.data.second_server import image_keys, runs_image_default, runs_server, server_command
 from swarmlet.rules.data.storage import Storage, data_mounts, data_names, name_for
-from swarmlet.rules.data.writers import allows_writers, guarded_mounts
+from swarmlet.rules.data.volumes import is_path
+from swarmlet.rules.data.writers import allows_writers, guarded_mounts, has_default_writer
 
 
 class Program:
@@ -34,6 +35,7 @@ class Program:
         self._command = [*container.command, *container.args]
         self._project = spec.labels.get(STACK_LABEL, "") if is_of_project and not task.one_off else ""
         self._is_single_writer = spec.task_template.placement.single_writer and not task.one_off
+        self._has_asked = self._is_single_writer and not has_default_writer(spec)
 
         self._runs_main = runs_server(container, is_database=True)
         is_database = bool(spec.backup.database)
@@ -52,8 +54,8 @@ class Program:
             mounts = [] if task.one_off else guarded_mounts(spec, task.spec) or data_mounts(task.spec)
             self._data = [self._database] if self._database else [DataDirectory(mount) for mount in mounts]
 
-    def excludes(self, other: Program) -> bool:
-        """Whether the two must not have the same files open."""
+    def excludes(self, other: Program, name: str) -> bool:
+        """Whether the two must not have the same files open in the volume or path `name`."""
         if self._is_tool_beside(other) or other._is_tool_beside(self):
             return False
         if self._database and other._database and self._database.instance != other._database.instance:
@@ -66,8 +68,13 @@ class Program:
         if not has_same_command or self._images.isdisjoint(other._images):
             return False
         is_one_project = bool(self._project) and self._project == other._project
-        has_single_writer = (self._is_single_writer or other._is_single_writer) and not is_one_project
-        return has_single_writer or self._has_files_like(other) or other._has_files_like(self)
+        # Projects bind one folder to share it, so there the default of `compose up` does not count.
+        has_single_writer = any(
+            program._has_asked if is_path(name) else program._is_single_writer for program in (self, other)
+        )
+        if has_single_writer and not is_one_project:
+            return True
+        return self._has_files_like(other) or other._has_files_like(self)
 
     def _is_server_of(self, other: Program) -> bool:
         """Whether this is a one-off server, and the other a replica of its service, by whatever command."""

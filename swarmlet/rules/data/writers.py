@@ -26,7 +26,11 @@ from swarmlet.rules.data.volumes import (
 )
 
 SINGLE_WRITER_LABEL = "swarmlet.single-writer"
-"""A service label. The value "false" allows several writers, for clients that cannot set `single_writer`."""
+"""A service label. The value "false" allows several writers, for clients that cannot set `single_writer`.
+
+The value "default" says that `compose up` has set `single_writer` unasked.
+"""
+_DEFAULT = "default"
 _RISK = "which can destroy a database"
 _PER_TASK = re.compile(r"\.Task\.(ID|Name|Address)\b")
 
@@ -113,6 +117,33 @@ def allows_writers(spec: pb.ServiceSpec) -> bool:
     placement = spec.task_template.placement
     has_label = spec.labels.get(SINGLE_WRITER_LABEL) == "false"
     return has_label or (placement.HasField("single_writer") and not placement.single_writer)
+
+
+def set_default_writer(spec: pb.ServiceSpec) -> None:
+    """Makes a replicated service the single writer of its volumes, unless it has chosen or shares them."""
+    placement = spec.task_template.placement
+    is_undecided = spec.mode.HasField("replicated") and not placement.HasField("single_writer")
+    if is_undecided and written_volumes(spec.task_template):
+        placement.single_writer = True
+        if second_writer_refusal(spec):
+            placement.ClearField("single_writer")
+        elif not allows_writers(spec):
+            spec.labels[SINGLE_WRITER_LABEL] = _DEFAULT
+
+
+def has_default_writer(spec: pb.ServiceSpec) -> bool:
+    """Whether the service is a single writer only by `set_default_writer`.
+
+    One that an earlier release has stored has no label, and so counts as having asked.
+    """
+    return spec.task_template.placement.single_writer and spec.labels.get(SINGLE_WRITER_LABEL) == _DEFAULT
+
+
+def clear_default_writer(spec: pb.ServiceSpec) -> None:
+    """Undoes `set_default_writer`."""
+    if has_default_writer(spec):
+        spec.task_template.placement.ClearField("single_writer")
+        del spec.labels[SINGLE_WRITER_LABEL]
 
 
 def why_one_writer(spec: pb.ServiceSpec, *earlier: pb.TaskSpec) -> str:

@@ -39,6 +39,7 @@ from swarmlet.cli.commands.service.spec import (
 from swarmlet.cli.output.tasks import host_port
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import set_given
+from swarmlet.rules.data.writers import clear_default_writer
 from swarmlet.rules.services.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.rules.services.scaling import set_replicas
 from swarmlet.rules.services.spec_changes import Change, classify
@@ -66,6 +67,8 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     set_resources(task.resources, given)
     _update_generic_resources(task, given)
     set_restart(task, given)
+    if given["single_writer"] is not None:
+        clear_default_writer(spec)
     _update_placement(task, given)
     _update_networks(task, given)
     _update_mode(spec, given)
