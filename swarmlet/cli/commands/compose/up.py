@@ -12,7 +12,6 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
-from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli.commands.compose.commits import check_commit
 from swarmlet.cli.commands.compose.other_checkouts import other_checkouts
@@ -38,8 +37,8 @@ from swarmlet.compose.up.translation import Translation, translate, with_builds
 from swarmlet.rules.commands.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.tasks.slot_tasks import group_slots
-from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
-from swarmlet.stack.plan import DeploymentPlan
+from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently, task_changes
+from swarmlet.stack.plan import DeploymentPlan, ServiceChange
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.restarts import plan_restarts
 from swarmlet.stack.volume_groups import plan_claims
@@ -126,7 +125,7 @@ def deploy_project(
     )
     forced = (keys or selected) if given["force_recreate"] else ()
     plan = result_of(plan_restarts(cluster_of(client), plan, state, forced))
-    _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
+    _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), nodes, forced)
     for line in news(plan, translation.mounts, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
     with record:
@@ -221,7 +220,9 @@ def news(plan: DeploymentPlan, mounts: Sequence[str], *, is_complete: bool = Fal
             yield f"Ports of {change.key}, open on every node: {ports.replace(':0->', ':any->')}"
 
 
-def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container[str]) -> None:
+def _run_again(
+    plan: DeploymentPlan, tasks: Sequence[pb.Task], nodes: Sequence[pb.Node], forced: Container[str]
+) -> None:
     """Forces an update of `forced` and crashed services, and of completed ones that predate a dependency.
 
     Task ages decide, so that the next deployment finishes one that was interrupted between the two.
@@ -246,8 +247,18 @@ def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container
         )
         if (is_stale or has_crashed or change.key in forced) and not schedule_of(change.spec.mode):
             change.spec.task_template.force_update += 1
-        if change.is_changed and (is_job(change.spec.mode) or not change.has_only_other_labels):
+        if change.is_changed and _starts_tasks(change, tasks, nodes):
             started[change.key] = math.inf
+
+
+def _starts_tasks(change: ServiceChange, tasks: Sequence[pb.Task], nodes: Sequence[pb.Node]) -> bool:
+    """Whether the change gives its service a new task."""
+    if change.current is None:
+        return True
+    service_tasks = [task for task in tasks if task.service_id == change.current.id]
+    nodes_by_id = {node.id: node for node in nodes}
+    predicted = task_changes(change.current.spec, change.requested, service_tasks, nodes_by_id)
+    return bool(predicted.replaced or predicted.created)
 
 
 def with_only(stack: Stack, keys: Container[str]) -> Stack:

@@ -88,3 +88,20 @@ async def test_a_stopped_service_that_is_left_out_gets_the_new_version_of_a_conf
 
     show = "service inspect --format '{{json .Spec.TaskTemplate.ContainerSpec.Configs}}' shop_"
     assert await run(operator, show + "tool") == await run(operator, show + "web")
+
+
+@story(
+    on_workers,
+    {"keys": {"deploy": {"update_config": {"failure_action": "rollback"}}}, "runs": 1},
+    {"keys": {"deploy": {"placement": {"constraints": ["node.role==worker"]}}}, "runs": 1},
+    {"keys": {"environment": ["A=1"]}, "runs": 2},
+)
+async def test_a_seed_runs_again_only_after_a_new_task_of_its_database(operator):
+    behave(operator, lambda task: Behaviour(run_seconds=1) if task.service_name == "shop_seed" else None)
+    seed = service("seed:1", depends_on=["db"])
+    await up(operator, db=service("ok:1"), seed=seed)
+
+    for _ in range(2):
+        await up(operator, db=service("ok:1", **operator.case["keys"]), seed=seed)
+
+    assert len((await run(operator, "service ps -q shop_seed")).split()) == operator.case["runs"]
