@@ -22,8 +22,8 @@ from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.revision import is_held_back
 from swarmlet.stack.edit import merged
-from swarmlet.stack.history import deployment_id
-from swarmlet.stack.plan import DeploymentPlan, PayloadChange, ServiceChange, keep_scale
+from swarmlet.stack.history import identify_deployment
+from swarmlet.stack.plan import DeploymentPlan, PayloadChange, ServiceChange, keep_scale, published
 from swarmlet.stack.references import refer_by_id
 from swarmlet.stack.route_moves import Handover, RouteMove
 from swarmlet.stack.state import Cluster
@@ -81,7 +81,7 @@ class Deployment:
         self._other_users = {change.key for change in plan.other_users}
         self.pending = {change.key: change for change in (*plan.services, *plan.other_users)}
         """The services that have not been reached."""
-        self._id = ""
+        self._identity = pb.Deployment()
         self.has_revised = False
         """Whether it has given an existing service a new revision."""
         self.refused: dict[str, str] = {}
@@ -102,7 +102,7 @@ class Deployment:
                 self._progress.warn(warning)
         for payload in plan.payloads:
             self._ids[payload.kind, payload.spec.name] = await self._store(payload)
-        self._id = deployment_id(map(self._spec_of, plan.services))
+        self._identity = identify_deployment(map(self._spec_of, plan.services))
         # Before the services, which may need their ports.
         for service in plan.removed:
             if not self._moves_from(service, Handover.REMOVED):
@@ -322,9 +322,8 @@ class Deployment:
         options: dict[str, Any] = {"moving_routes": self._moving, "losses_shown": True}
         if not self._plan.is_deployment:
             return options | {"rollback": "revision" if change.revision else "", "revision": change.revision}
-        record = pb.Deployment(
-            id=self._id, stack=stack.name, is_project=stack.is_project, commit=stack.commit
-        )
+        record = pb.Deployment(stack=stack.name, is_project=stack.is_project, commit=stack.commit)
+        record.MergeFrom(self._identity)
         record.removed.extend(service.spec.name for service in self._plan.removed[:_REMOVED_MAX])
         record.is_partial = self._plan.is_partial
         # A later update of the service, which only takes routes from it, is followed by no restart.
@@ -388,14 +387,14 @@ def _postponed(
             need for need in needs if need in change.needs or need not in unchanged or need in completing
         ]
         # It must also wait for services that have its port now, and will give it up.
-        needs += (key for port in _published(change.spec) for key in holders.get(port, ()))
+        needs += (key for port in published(change.spec) for key in holders.get(port, ()))
         # And for its login services, which must exist first.
         logins = {route.options.forward_auth.service for route in change.spec.endpoint_spec.routes}
         needs += [keys[name] for name in sorted(logins) if keys.get(name) in postponed]
         needs += (m.target for m in moves if m.handover is Handover.WAITS and m.source == change.current)
         if needs and change.key not in unchanged:
             postponed[change.key] = [*dict.fromkeys(needs)]
-            for port in () if change.current is None else _published(change.current.spec):
+            for port in () if change.current is None else published(change.current.spec):
                 if port not in moving:
                     holders.setdefault(port, []).append(change.key)
     _break_cycles(postponed)
@@ -415,13 +414,6 @@ def _optional_needs(plan: DeploymentPlan, key: str) -> set[str]:
         required += [need for need in stack.needs.get(user, ()) if need not in skipped]
     # A route is never given up for a service that has failed.
     return set(every) - {*required, *(move.target for move in plan.moves)}
-
-
-def _published(spec: pb.ServiceSpec) -> list[Hashable]:
-    """The ports and routes that no other service can have."""
-    endpoint = spec.endpoint_spec
-    ports = [(port.protocol, port.published_port) for port in endpoint.ports if port.published_port]
-    return [*ports, *map(route_name, endpoint.routes)]
 
 
 def _break_cycles(postponed: dict[str, Sequence[str]]) -> None:

@@ -15,10 +15,14 @@ from swarmlet.compose.convert import Stack
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
 from swarmlet.control.resources.revisions import is_of_project, last_deployed_before, number_before
+from swarmlet.rules.data.writers import clear_default_writer
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.stack.plan import DeploymentPlan, make_plan, runs_once
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster, State, read_state
+
+_SPEC_DIGESTS_MAX = 250
+"""Limits the size of the record, which every revision of a deployment stores."""
 
 
 @dataclass(frozen=True)
@@ -99,8 +103,9 @@ def lineage(revisions: Sequence[pb.ServiceRevision]) -> Iterator[pb.ServiceRevis
 def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
     """Returns the stack's deployments of which revisions are left, the oldest first.
 
-    The same files continue a deployment, unless they overwrite a change by hand, or follow a rollback that
-    went further back than to before it. The list may have gaps: see `truncated_histories`.
+    The same files continue a deployment, also for only some of its services, unless they overwrite a change
+    by hand, or follow a rollback that went further back than to before it. So do mere restarts. The list may
+    have gaps: see `truncated_histories`.
     """
     every = [(name, entry) for name, history in histories.items() for entry in history.entries]
     every += [(name, HistoryEntry(history.base, [])) for name, history in histories.items() if history.base]
@@ -109,7 +114,7 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
     for name, entry in sorted(every, key=lambda pair: pair[1].revision.created_at.ToNanoseconds()):
         revision = entry.revision
         if revision.deployment.stack == stack:
-            if not found or found[-1][0][1].deployment.id != revision.deployment.id or name in edited:
+            if not found or not _repeats(revision.deployment, found[-1][0][1].deployment) or name in edited:
                 found.append([])
                 edited.clear()
             found[-1].append((name, revision))
@@ -117,6 +122,10 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
             edited.add(name)
         elif found and revision.is_rollback and _goes_beyond(found[-1], histories[name], revision):
             edited.update(histories)
+    restarts = {(name, entry.revision.number) for name, entry in every if _is_restart(entry)}
+    for index in range(len(found) - 1, 0, -1):
+        if all((name, revision.number) in restarts for name, revision in found[index]):
+            found[index - 1] += found.pop(index)
     return found
 
 
@@ -134,19 +143,23 @@ def truncated_histories(stack: str, histories: Histories, since: PastDeployment)
     return sorted(truncated)
 
 
-def deployment_id(specs: Iterable[pb.ServiceSpec]) -> str:
-    """Hashes the specs, ignoring replicas, credentials and restarts, so that a retry gets the same id.
+def identify_deployment(specs: Iterable[pb.ServiceSpec]) -> pb.Deployment:
+    """Returns a record with the `id` and `spec_digests` of a deployment of these specs.
 
-    Clears those fields in the specs.
+    Replicas, credentials and restarts do not count, so that a retry gets the same. Clears them in the specs.
     """
-    digest = sha256()
+    contents = []
     for spec in sorted(specs, key=lambda spec: spec.name):
         spec.task_template.force_update = 0
         spec.task_template.container_spec.ClearField("pull_auth")
         if spec.mode.HasField("replicated"):
             spec.mode.replicated.replicas = 0
-        digest.update(spec.SerializeToString(deterministic=True))
-    return digest.hexdigest()[:16]
+        clear_default_writer(spec)
+        contents.append(spec.SerializeToString(deterministic=True))
+    record = pb.Deployment(id=sha256(b"".join(contents)).hexdigest()[:16])
+    if len(contents) <= _SPEC_DIGESTS_MAX:
+        record.spec_digests.extend(int.from_bytes(sha256(content).digest()[:8]) for content in contents)
+    return record
 
 
 async def read_histories(cluster: Cluster, stack: str) -> Histories:
@@ -247,6 +260,17 @@ def _role_in(revisions: Iterable[pb.ServiceRevision]) -> pb.Dependencies:
     """Returns the dependencies of the first of the revisions that files have made; empty if none is."""
     roles = (dependencies_of(revision.deployment) for revision in revisions)
     return next(filter(None, roles), pb.Dependencies())
+
+
+def _repeats(later: pb.Deployment, earlier: pb.Deployment) -> bool:
+    """Whether the later deployment has only specs that the earlier one had, too."""
+    is_part = bool(later.spec_digests) and set(later.spec_digests) <= set(earlier.spec_digests)
+    return is_part or later.id == earlier.id
+
+
+def _is_restart(entry: HistoryEntry) -> bool:
+    """Whether the revision only replaces the tasks."""
+    return [change.path for change in entry.changes] == ["TaskTemplate.ForceUpdate"]
 
 
 def _goes_beyond(deployment: PastDeployment, history: ServiceHistory, rollback: pb.ServiceRevision) -> bool:

@@ -17,6 +17,7 @@ from swarmlet.api.features import DEPLOYMENT_RECORDS_LEVEL
 from swarmlet.compose.export import describe_service
 from swarmlet.control.changes.revision_changes import readable_spec, scale_like
 from swarmlet.registry.reference import with_tag
+from swarmlet.rules.data.writers import clear_default_writer
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.updates import is_verified
 from swarmlet.stack.history import lineage
@@ -120,6 +121,7 @@ def _settings(stack: str, mode: pb.ServiceMode, revision: pb.ServiceRevision) ->
     """The revision's settings, with the replicas of `mode`: scaling makes no revision."""
     spec = with_defaults(pb.Service(spec=readable_spec(revision))).spec
     scale_like(spec.mode, mode)
+    clear_default_writer(spec)
     container = spec.task_template.container_spec
     # A digest may come from a lookup, and an export has no seccomp profile.
     keys = {**describe_service(stack, spec), "image": with_tag(container.image.partition("@")[0])}

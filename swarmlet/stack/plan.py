@@ -6,7 +6,7 @@ service gets with the rest of its spec, in one update.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 
@@ -106,16 +106,6 @@ class ServiceChange:
         return requested != self.current.spec
 
     @property
-    def has_only_other_labels(self) -> bool:
-        """Whether it exists, and at most the labels of the service itself would change."""
-        if self.current is None:
-            return False
-        spec = deepcopy(self.spec)
-        spec.ClearField("labels")
-        spec.labels.update(self.current.spec.labels)
-        return not replace(self, spec=spec).is_changed
-
-    @property
     def starts_rollout(self) -> bool:
         """Whether it is changed, or its paused update is resumed."""
         return self.is_changed or (self.current is not None and is_paused(self.current))
@@ -213,6 +203,13 @@ def runs_once(service: pb.Service) -> bool:
     """Whether the service is an unscheduled job, or others wait for its completion."""
     mode = service.spec.mode
     return service.dependencies.must_complete or (is_job(mode) and not schedule_of(mode))
+
+
+def published(spec: pb.ServiceSpec) -> list[Hashable]:
+    """Returns the spec's ports and routes, which no other service can have."""
+    endpoint = spec.endpoint_spec
+    ports = [(port.protocol, port.published_port) for port in endpoint.ports if port.published_port]
+    return [*ports, *map(route_name, endpoint.routes)]
 
 
 def keep_scale(mode: pb.ServiceMode, current: pb.ServiceMode) -> None:
@@ -333,12 +330,24 @@ def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpe
     current = state.services.get(spec.name)
     if current is not None:
         spec.task_template.force_update = current.spec.task_template.force_update
-        if spec.name in state.failed:
+        if spec.name in state.failed or _is_abandoned(current, spec):
             # Otherwise the same file could never get past a migration that has failed once.
             spec.task_template.force_update += 1
         keep_scale(spec.mode, current.spec.mode)
         keep_import_guard(current.spec, spec)
     return spec
+
+
+def _is_abandoned(current: pb.Service, spec: pb.ServiceSpec) -> bool:
+    """Whether the service was scaled to 0 after its update had failed, and `spec` gives it replicas again.
+
+    A rollback leaves a failed migration like that. Scaling alone would not try its version again.
+    """
+    mode = current.spec.mode
+    is_scaled_to_zero = mode.HasField("replicated") and not (
+        mode.replicated.replicas or mode.replicated.stopped_replicas
+    )
+    return is_paused(current) and is_scaled_to_zero and spec.mode != mode
 
 
 def _kept_networks(stack: Stack, state: State) -> Iterator[str]:

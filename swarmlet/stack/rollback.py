@@ -13,10 +13,10 @@ from swarmlet.control.changes.revision_changes import (
     changes_between,
     is_same_revision,
     readable_spec,
-    scale_like,
+    scale_spec_like,
 )
 from swarmlet.control.resources.revisions import number_before, with_present_safeguards
-from swarmlet.rules.data.writers import rollout_configs, stop_first_flags
+from swarmlet.rules.data.writers import rollout_configs, second_writer_refusal, stop_first_flags
 from swarmlet.stack.history import (
     Histories,
     is_by_hand,
@@ -27,7 +27,8 @@ from swarmlet.stack.history import (
     read_histories,
     truncated_histories,
 )
-from swarmlet.stack.plan import DeploymentPlan, is_paused
+from swarmlet.stack.migrations import is_migration, plan_migration
+from swarmlet.stack.plan import DeploymentPlan, is_paused, published
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
 
@@ -57,7 +58,7 @@ def rollback_target(
     if spec.disruption_budget != earlier.disruption_budget or len(has_one) > 1:
         notes.append(f"service {name} keeps its present --max-unavailable")
     if number is not None:
-        scale_like(spec.mode, present.mode)
+        scale_spec_like(spec, present)
     elif is_same_revision(spec, present):
         before, after = (version.mode.replicated.replicas for version in (present, spec))
         does = "changes nothing" if before == after else f"only undoes the scaling, from {before} to {after}"
@@ -104,16 +105,22 @@ async def plan_rollback(
     networks = {
         ("network", network.spec.name): network.id for network in (await cluster("list_networks")).networks
     }
-    dependents = {
-        n
-        for name, revision in undone
-        if not histories[name].runs_once
-        for n in revision.deployment.dependents
+    first_revisions = dict(reversed(undone))
+    of_services = pb.Filter(key="service", values=[histories[name].service.id for name in first_revisions])
+    tasks = (await cluster("list_tasks", filters=[of_services])).tasks
+    migrations = {
+        name
+        for name, revision in first_revisions.items()
+        if is_migration(histories[name], number_before(revision), tasks)
     }
-    specs, numbers, problems = [], {}, []
-    for name, first_undone in dict(reversed(undone)).items():
+    dependents = {
+        n for name, revision in undone if name not in migrations for n in revision.deployment.dependents
+    }
+    specs, numbers, problems, added = [], {}, [], []
+    is_stopping = False
+    for name, first_undone in first_revisions.items():
         number = number_before(first_undone)
-        if first_undone.last_good_number and not histories[name].runs_once:
+        if first_undone.last_good_number and name not in migrations:
             notes.append(
                 f"service {name} skips revision {first_undone.number - 1}, whose update had not completed"
             )
@@ -121,8 +128,15 @@ async def plan_rollback(
         target = next((entry.revision for entry in entries if entry.revision.number == number), None)
         if not number:
             notes.append(f'service {name} was added, and stays: "swarmlet service rm {name}" removes it')
-        elif histories[name].runs_once:
-            notes.append(f"service {name} runs once, and is not run again: what it did to data stays")
+            added.append(service.spec)
+        if name in migrations:
+            stopped, note = plan_migration(service, tasks)
+            notes.append(note)
+            if stopped is not None:
+                specs.append(stopped)
+                is_stopping = True
+        elif not number:
+            continue
         elif target is None or target.obstacle:
             why = "it is no longer in the history" if target is None else target.obstacle
             problems.append(f"service {name} cannot go back to revision {number}: {why}")
@@ -143,6 +157,11 @@ async def plan_rollback(
                 continue
             numbers[name] = number
             problems += _missing_services(stack, histories, target, spec, removed)
+            if target.spec.mode.replicated.replicas == 1 and second_writer_refusal(spec, service.spec):
+                problems.append(
+                    f"service {name} was the single writer of its data, and a rollback keeps the replicas: "
+                    f'first run "swarmlet service scale {name}=1"'
+                )
             if service.spec.pre_start.steps:
                 notes.append(f"what the pre_start steps of service {name} did to data stays")
             in_effect = {r.number for r in lineage(histories[name].revisions) if r.number > number}
@@ -155,9 +174,27 @@ async def plan_rollback(
     if not specs:
         raise FailedPrecondition("\n".join([*notes, f"{when} changed no service that can be rolled back"]))
     further = f": --steps {steps + 1} goes further back" if steps < len(deployments) else ""
-    head = f"Going back to before {when}" if numbers else f"Already back to before {when}{further}"
-    plan, state = await plan_specs(cluster, stack, histories, specs, revisions=numbers)
+    head = (
+        f"Going back to before {when}"
+        if numbers or is_stopping
+        else f"Already back to before {when}{further}"
+    )
+    try:
+        plan, state = await plan_specs(cluster, stack, histories, specs, revisions=numbers)
+    except FailedPrecondition as error:
+        raise FailedPrecondition("\n".join([str(error), *_taken_ports(added, specs)])) from None
     return replace(plan, warnings=[head, *notes]), state
+
+
+def _taken_ports(added: Iterable[pb.ServiceSpec], specs: Iterable[pb.ServiceSpec]) -> Iterator[str]:
+    """Yields the remedy for each added service that has a port or route which the rollback's `specs` need."""
+    needed = {port for spec in specs for port in published(spec)}
+    for spec in added:
+        if needed.intersection(published(spec)):
+            yield (
+                f"service {spec.name} was added by the deployment, and a rollback removes no service: run "
+                f'"swarmlet service rm {spec.name}", and then this command again'
+            )
 
 
 def _missing_services(

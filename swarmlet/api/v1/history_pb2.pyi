@@ -165,6 +165,7 @@ class Deployment(_message.Message):
     DEPENDENTS_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
     LEFT_OUT_NEEDS_FIELD_NUMBER: _builtins.int
+    SPEC_DIGESTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same for all its services, and when the same files are deployed again."""
     stack: _builtins.str
@@ -197,6 +198,10 @@ class Deployment(_message.Message):
     def left_out_needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of further services that it depends on, and that `--no-deps` has left out."""
 
+    @_builtins.property
+    def spec_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """A hash of each spec that it was to deploy, reached or not. Empty if there are very many."""
+
     def __init__(
         self,
         *,
@@ -212,10 +217,11 @@ class Deployment(_message.Message):
         dependents: _abc.Iterable[_builtins.str] | None = ...,
         is_partial: _builtins.bool = ...,
         left_out_needs: _abc.Iterable[_builtins.str] | None = ...,
+        spec_digests: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["variables", b"variables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "dependents", b"dependents", "id", b"id", "is_partial", b"is_partial", "is_project", b"is_project", "key", b"key", "left_out_needs", b"left_out_needs", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "dependents", b"dependents", "id", b"id", "is_partial", b"is_partial", "is_project", b"is_project", "key", b"key", "left_out_needs", b"left_out_needs", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "spec_digests", b"spec_digests", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.control.changes.difference import Difference, differences
+from swarmlet.rules.data.writers import clear_default_writer, has_default_writer, set_default_writer
 
 _DIGEST_LENGTH: Final = len("@sha256:") + 12
 _ITEM: Final = re.compile(r"(Env|Secrets|Configs|Labels|Mounts|Networks|Ports|Routes)\[(.*?)\]")
@@ -50,7 +51,7 @@ def history_of(response: pb.ListRevisionsResponse) -> Iterator[HistoryEntry]:
 def changes_between(old: pb.ServiceRevision, new: pb.ServiceRevision) -> list[Difference]:
     """Returns the differences of two revisions, without the replicas, and with the names of networks."""
     before, after = readable_spec(old), readable_spec(new)
-    scale_like(before.mode, after.mode)
+    scale_spec_like(before, after)
     return differences(before, after)
 
 
@@ -67,9 +68,17 @@ def is_same_revision(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     if one == other:
         return True
     scaled = deepcopy(one)
-    scale_like(scaled.mode, other.mode)
+    scale_spec_like(scaled, other)
     scaled.task_template.container_spec.pull_auth = other.task_template.container_spec.pull_auth
     return scaled == other
+
+
+def scale_spec_like(spec: pb.ServiceSpec, other: pb.ServiceSpec) -> None:
+    """Gives `spec` the replicas of `other`, and the default single writer that goes with that number."""
+    scale_like(spec.mode, other.mode)
+    if has_default_writer(spec) != has_default_writer(other):
+        clear_default_writer(spec)
+        set_default_writer(spec)
 
 
 def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:

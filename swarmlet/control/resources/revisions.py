@@ -15,7 +15,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
 from swarmlet.control.base import ControlBase
-from swarmlet.control.changes.revision_changes import is_same_revision, scale_like
+from swarmlet.control.changes.revision_changes import is_same_revision, scale_spec_like
 from swarmlet.control.references import find_named
 from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.registry.reference import have_same_registry
@@ -179,7 +179,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
         )
     spec = with_present_safeguards(revision.spec, service.spec)
     rejoin_networks(view, spec, revision.network_names)
-    scale_like(spec.mode, service.spec.mode)
+    scale_spec_like(spec, service.spec)
     return spec
 
 
@@ -193,7 +193,7 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     """
     earlier = deepcopy(earlier)
     if earlier.mode.replicated.stopped_replicas and not is_same_revision(earlier, present):
-        scale_like(earlier.mode, present.mode)
+        scale_spec_like(earlier, present)
     keep_stop_first(earlier, present)
     if any(schedule_of(version.mode) is not None for version in (earlier, present)):
         # A higher count would run the job at once, off its schedule.

@@ -42,6 +42,7 @@ from swarmlet.rules.data.storage import storages
 from swarmlet.rules.data.volumes import describe_volumes, local_mounts, written_volumes
 from swarmlet.rules.services.scaling import how_to_stop
 from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
+from swarmlet.stack.edit import configs_in_use
 from swarmlet.stack.history import needed_services, plan_specs, read_histories
 from swarmlet.stack.restarts import restarted_with, with_dependents
 
@@ -310,6 +311,7 @@ def _remove_project(
     kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
     kept_ids = {config.id for parts in kept.values() for config in parts}
     removal.config_ids[:] = sorted({*outdated, *(config.id for config in configs)} - kept_ids)
+    kept_ids |= _keep_used_versions(client, name, services, kept_ids)
     shared = _shared_networks(client, name)
     remove_stacks(client, {name: work}, given["wait_timeout"], detach=False, kept_ids={*kept_ids, *shared})
     if shared:
@@ -317,6 +319,22 @@ def _remove_project(
     if kept:
         text = f"Keeping the files of {', '.join(sorted(kept))}, since git does not track all of them"
         click.echo(one_line(f'{text}: "swarmlet stack rm {name}" removes them'))
+
+
+def _keep_used_versions(
+    client: Client, name: str, services: Sequence[pb.Service], kept_ids: Set[str]
+) -> set[str]:
+    """Stores the data that services were rolled back to as the latest of these configs; returns the new ids.
+
+    Earlier versions go with the services, so the next `up` would bring back what was rolled back.
+    """
+    cluster, new_ids = cluster_of(client), set()
+    for used in result_of(configs_in_use(cluster, name, services)) if kept_ids else ():
+        latest = client.get(pb.Config, used.spec.name) if used.replaced_by else used
+        if latest.id in kept_ids and latest.id != used.id:
+            fields = {"config_id": latest.id, "version": latest.version.index, "spec": used.spec}
+            new_ids.add(result_of(cluster("update_config", from_stack=True, force=True, **fields)).config.id)
+    return new_ids
 
 
 def _shared_networks(client: Client, name: str) -> dict[str, str]:
