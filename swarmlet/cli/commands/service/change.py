@@ -53,6 +53,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
             "service go before the image",
             err=True,
         )
+    _warn_of_log_options(given)
     spec = build_spec(given, image, command)
     container = spec.task_template.container_spec
     container.pull_auth = _credentials(image, given)
@@ -140,6 +141,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     check_dry_run_flags(given)
     if given["rollback"] and changed_beside_rollback(given):
         raise CliError("other flags may not be combined with --rollback")
+    _warn_of_log_options(given)
 
     lookup = None
     typed = dict(given)
@@ -295,6 +297,12 @@ def _preview(client: Client, reference: str, edit: Callable[[pb.Service], None] 
     edited = deepcopy(current)
     edit(edited)
     return result_of(preview_update(cluster_of(client), current, edited.spec))
+
+
+def _warn_of_log_options(flags: Mapping[str, Any]) -> None:
+    """Warns of --log-opt without --log-driver, which Docker's client ignores silently."""
+    if flags["log_opt"] and not flags["log_driver"]:
+        warn(["WARNING: --log-opt is ignored without --log-driver: give the driver, and all of its options"])
 
 
 def _credentials(image: str, given: Mapping[str, Any]) -> bytes:

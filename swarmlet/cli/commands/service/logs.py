@@ -62,7 +62,7 @@ def service_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any)
     """
     request = pb.ServiceLogsRequest(reference=args[0], options=log_options(given))
     client = options.connect()
-    write_logs(client, request, given, [_service_of(client, args[0], raw=given["raw"])])
+    write_logs(client, request, given, [_service_of(client, args[0])])
 
 
 @click.command("logs", cls=Command, usage="[OPTIONS] STACK", completes=names("stacks"))
@@ -176,7 +176,7 @@ def by_time(lines: Iterable[pb.LogLine]) -> Iterator[pb.LogLine]:
         raise problem
 
 
-def _service_of(client: Client, reference: str, *, raw: bool) -> pb.Service:
+def _service_of(client: Client, reference: str) -> pb.Service:
     """The service that `reference` names, itself or by a task or slot. Raises CliError if there is none."""
 
     def get(desired: str) -> pb.Service | None:
@@ -195,10 +195,7 @@ def _service_of(client: Client, reference: str, *, raw: bool) -> pb.Service:
             raise CliError(f"no such task or service: {reference}") from None
         # The tasks of a removed service may still exist.
         service = get(task.service_id) or pb.Service(id=task.service_id)
-        service.spec.task_template.CopyFrom(task.spec)
         service.spec.mode.replicated.replicas = task.slot
-    if service.spec.task_template.container_spec.tty and not raw:
-        raise CliError("tty service logs only supported with --raw")
     return service
 
 

@@ -631,3 +631,14 @@ def test_a_mount_of_a_sibling_folder_does_not_need_the_current_one_on_the_node(d
     spec = sent(daemon, "--mount", "type=bind,src=../data,dst=/data", "nginx")
 
     assert spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] == str(Path.cwd().parent / "data")
+
+
+@pytest.mark.parametrize("command", ["create -d {flags} nginx", "update -d {flags} web"])
+@pytest.mark.parametrize("driver", ["", "--log-driver local"])
+def test_log_options_without_a_driver_get_a_warning(daemon: FakeDaemon, command: str, driver: str) -> None:
+    daemon.services[SERVICE_ID] = service()
+
+    result = daemon.run("service", *command.format(flags=f"{driver} --log-opt max-size=9m").split())
+
+    assert result.exit_code == 0
+    assert ("--log-opt is ignored without --log-driver" in result.stderr) is (not driver)

@@ -183,3 +183,15 @@ def test_details_of_the_logging_driver_are_shown_before_the_line(daemon: FakeDae
 
     assert result.stdout == "env=x,tier=web hello\n"
     assert daemon.asked(pb.ServiceLogsRequest)[0].options.details
+
+
+def test_the_logs_of_a_service_with_a_terminal_carry_task_and_node_too(daemon: FakeDaemon) -> None:
+    daemon.services[SERVICE_ID] = service()
+    daemon.services[SERVICE_ID].spec.task_template.container_spec.tty = True
+    daemon.nodes, daemon.tasks = [node(1, "one")], [task(1)]
+    line = pb.LogLine(task_id=task(1).id, node_id=NODE_IDS[0], service_id=SERVICE_ID, data=b"doors open")
+    daemon.logs = [pb.ServiceLogsResponse(lines=[line])]
+
+    result = daemon.run("service", "logs", "--no-task-ids", "web")
+
+    assert (result.exit_code, result.stdout) == (0, "web.1@one    | doors open\n")
