@@ -30,6 +30,14 @@ def schedule_of(mode: pb.ServiceMode) -> pb.Schedule | None:
     return job.schedule if job.HasField("schedule") else None
 
 
+def is_empty_job(job: pb.ReplicatedJobMode) -> bool:
+    """Whether the job has neither completions nor concurrency, which `--replicas 0` sets together.
+
+    Scaling such a job has to set both too, or it would never run.
+    """
+    return not job.total_completions and not job.max_concurrent
+
+
 def validate_schedule(schedule: pb.Schedule) -> None:
     """Raises InvalidArgument for an invalid schedule, or one that never comes due."""
     if len(schedule.cron) > CRON_LENGTH_MAX:

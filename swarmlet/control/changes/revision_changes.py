@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from swarmlet.api import pb
+from swarmlet.api.jobs import is_empty_job
 from swarmlet.control.changes.difference import Difference, differences
 from swarmlet.rules.data.writers import clear_default_writer, has_default_writer, set_default_writer
 
@@ -90,6 +91,8 @@ def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:
         mode.replicated.replicas = other.replicated.replicas
         mode.replicated.stopped_replicas = other.replicated.stopped_replicas
     elif mode.HasField("replicated_job") and other.replicated_job.HasField("total_completions"):
+        if is_empty_job(mode.replicated_job):
+            mode.replicated_job.max_concurrent = other.replicated_job.max_concurrent
         mode.replicated_job.total_completions = other.replicated_job.total_completions
 
 

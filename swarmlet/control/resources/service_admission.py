@@ -17,7 +17,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import IPV6_PORTS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL, require_feature
 from swarmlet.api.field_marks import require_features
-from swarmlet.api.jobs import begin_run, schedule_of
+from swarmlet.api.jobs import begin_run, is_empty_job, schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import is_rolling_back
@@ -50,6 +50,7 @@ from swarmlet.rules.services.in_use import is_removed, stored_references
 from swarmlet.rules.services.port_targets import is_ipv6_only
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.services.secret_variables import variable_value
+from swarmlet.rules.services.spec_changes import Change, classify
 from swarmlet.store.tables import Tables
 from swarmlet.store.updates import after_event
 from swarmlet.util.plurals import plural
@@ -201,7 +202,7 @@ def _updated(
     if not is_same_revision(changed.spec, current.spec):
         callers = {caller.name for caller in current.callers}
         changed.later_services[:] = sorted(callers.intersection(request.later_services))
-    if is_job(changed.spec.mode) and changed.spec != current.spec:
+    if is_job(changed.spec.mode) and _affects_run(view, current, changed.spec):
         _update_runs(changed, now)
     return changed
 
@@ -266,6 +267,9 @@ def _updated_spec(
     fill_defaults(spec)
     if spec.mode.replicated.replicas:
         spec.mode.replicated.stopped_replicas = 0
+    job, former_job = spec.mode.replicated_job, current.spec.mode.replicated_job
+    if job.total_completions and not job.max_concurrent and is_empty_job(former_job):
+        job.max_concurrent = job.total_completions
     container = spec.task_template.container_spec
     if login := container.pull_auth or stored_login(view, current, container.image):
         container.pull_auth = login
@@ -298,6 +302,19 @@ def _first_status(spec: pb.ServiceSpec, now: datetime) -> pb.JobStatus:
     if schedule_of(spec.mode) is None:
         status.last_execution.FromDatetime(now)
     return status
+
+
+def _affects_run(view: Tables, job: pb.Service, spec: pb.ServiceSpec) -> bool:
+    """Whether a change to `spec` matters to the job's run.
+
+    A new login alone must not repeat any work. It matters only if a task was rejected, as for an image that
+    could not be pulled, and none has started.
+    """
+    if classify(job.spec, spec) is not Change.NONE:
+        return True
+    tasks = view.tasks.find("service", job.id) if spec != job.spec else ()
+    states = {task.status.state for task in tasks if task.job_iteration == job.job_status.job_iteration}
+    return {state for state in states if state >= pb.TASK_STATE_STARTING} == {pb.TASK_STATE_REJECTED}
 
 
 def _update_runs(job: pb.Service, now: datetime) -> None:
