@@ -9,13 +9,12 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.jobs import validate_schedule
 from swarmlet.api.modes import is_job
-from swarmlet.backups.databases.databases import DATABASES, can_load, dump_command
+from swarmlet.backups.databases.databases import DATABASES, dump_command
 from swarmlet.backups.jobs import schedule_of
 from swarmlet.backups.restic.credentials import check_no_comments
 from swarmlet.backups.state import credentials_of, queue_run, repository_of
 from swarmlet.registry.reference import is_image_reference
-from swarmlet.rules.data.backup_coverage import saves_nothing
-from swarmlet.rules.data.volumes import written_volumes
+from swarmlet.rules.data.backup_coverage import lacks_restore_volume, saves_nothing
 from swarmlet.store.tables import Tables
 
 URL_LENGTH_MAX = 1_024
@@ -92,7 +91,7 @@ def check_service(view: Tables, spec: pb.ServiceSpec) -> None:
     before = (view.services.by_name(spec.name) or pb.Service()).spec
     if spec.HasField("backup") and not before.HasField("backup"):
         repository_of(view)
-    if _lacks_restore_volume(spec) and not _lacks_restore_volume(before):
+    if lacks_restore_volume(spec) and not lacks_restore_volume(before):
         raise FailedPrecondition(
             f"service {spec.name} has no named local volume that its dump could be restored into: keep its "
             'data in one. Or give it only a backup command, and get the dumps with "swarmlet backup export"'
@@ -133,11 +132,6 @@ def _refusal(spec: pb.ServiceSpec, policy: pb.BackupPolicy) -> str:
     if saves_nothing(spec):
         return "the service has no named local volume, and no command whose output could be saved"
     return ""
-
-
-def _lacks_restore_volume(spec: pb.ServiceSpec) -> bool:
-    """Whether the service can load a dump, but writes to no named local volume to load it into."""
-    return can_load(spec.backup) and not written_volumes(spec.task_template)
 
 
 def _has_secret(spec: pb.ServiceSpec, name: str) -> bool:

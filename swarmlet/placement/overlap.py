@@ -42,7 +42,8 @@ def why_no_overlap(
     """Says why a task of `spec` must not start while `old` may run; empty if it may.
 
     `act` is why `old` is replaced: an update, a move, or the loss of its node. `order` is the order of the
-    update or rollback in progress. It defaults to the spec's update order.
+    update or rollback in progress. It defaults to the spec's update order. If no replica may be missing, a
+    rollback starts first whenever updates do, because it could not replace a running task otherwise.
     """
     if act is Act.NODE_LOSS:
         has_volumes = volumes_of(old) and not _is_disposable(spec)
@@ -50,7 +51,8 @@ def why_no_overlap(
         return _why_once(view, old) or _why_named(old) or (HAS_DATA if has_data else "")
     if reason := why_one_writer(spec, old.spec):
         return reason
-    if (spec.update_config.order if order is None else order) == pb.UPDATE_ORDER_START_FIRST:
+    order = spec.update_config.order if order is None else order
+    if order == pb.UPDATE_ORDER_START_FIRST or must_start_first(spec):
         return ""
     if act is Act.UPDATE:
         return "its order is stop-first"
@@ -61,6 +63,16 @@ def why_no_overlap(
     if data_of(old).difference(folder_names(old.spec.container_spec)):
         return HAS_DATA
     return "it has a device" if _devices(old) else _why_named(old)
+
+
+def allows_no_stop(spec: pb.ServiceSpec) -> bool:
+    """Whether the service's disruption budget is 0."""
+    return spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable
+
+
+def must_start_first(spec: pb.ServiceSpec) -> bool:
+    """Whether the service meets a disruption budget of 0 by the update order start-first."""
+    return allows_no_stop(spec) and spec.update_config.order == pb.UPDATE_ORDER_START_FIRST
 
 
 def why_never_overlaps(view: Tables, spec: pb.ServiceSpec, old: pb.Task) -> str:
@@ -95,8 +107,7 @@ def why_stays(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> str:
         return "its data is there"
     if task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or _why_once(view, task):
         return "it is to run only once"
-    allows_no_stop = spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable
-    if allows_no_stop and why_no_overlap(view, spec, task, Act.MOVE):
+    if allows_no_stop(spec) and why_no_overlap(view, spec, task, Act.MOVE):
         return "it would have to stop first, and no replica may be missing"
     return ""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from swarmlet.api import pb
@@ -19,6 +19,8 @@ from swarmlet.control.resources.revisions import number_before, with_present_saf
 from swarmlet.rules.data.writers import rollout_configs, second_writer_refusal, stop_first_flags
 from swarmlet.stack.history import (
     Histories,
+    PastDeployment,
+    ServiceHistory,
     is_by_hand,
     lineage,
     matters,
@@ -51,7 +53,9 @@ def rollback_target(
     spec = with_present_safeguards(earlier, present)
     notes = []
     if kept := [
-        kind for kind, config in rollout_configs(spec).items() if config != rollout_configs(earlier)[kind]
+        kind
+        for kind, config in rollout_configs(spec).items()
+        if config.order != pb.UPDATE_ORDER_START_FIRST == rollout_configs(earlier)[kind].order
     ]:
         notes.append(f"service {name} keeps {stop_first_flags(kept)}, because it writes to a bind mount")
     has_one = {version.HasField("disruption_budget") for version in (spec, earlier)}
@@ -70,6 +74,8 @@ def rollback_target(
         ]
     if spec.backup != earlier.backup:
         notes.append(f"service {name} keeps its present backup settings")
+    elif spec.backup != present.backup:
+        notes.append(f"service {name} loses its present backup settings, which need a named volume")
     if number is None and service.update_status.state in ROLLED_BACK:
         notes.append(
             f'the last change of {name} was a rollback, which this one undoes. "swarmlet service history '
@@ -111,7 +117,7 @@ async def plan_rollback(
     migrations = {
         name
         for name, revision in first_revisions.items()
-        if is_migration(histories[name], number_before(revision), tasks)
+        if is_migration(histories[name], _number_to_restore(histories[name], revision), tasks)
     }
     dependents = {
         n for name, revision in undone if name not in migrations for n in revision.deployment.dependents
@@ -119,7 +125,7 @@ async def plan_rollback(
     specs, numbers, problems, added = [], {}, [], []
     is_stopping = False
     for name, first_undone in first_revisions.items():
-        number = number_before(first_undone)
+        number = _number_to_restore(histories[name], first_undone)
         if first_undone.last_good_number and name not in migrations:
             notes.append(
                 f"service {name} skips revision {first_undone.number - 1}, whose update had not completed"
@@ -173,7 +179,7 @@ async def plan_rollback(
     when = f"the deployment of {undone[0][1].created_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
     if not specs:
         raise FailedPrecondition("\n".join([*notes, f"{when} changed no service that can be rolled back"]))
-    further = f": --steps {steps + 1} goes further back" if steps < len(deployments) else ""
+    further = _further_back_hint(histories, deployments, steps)
     head = (
         f"Going back to before {when}"
         if numbers or is_stopping
@@ -195,6 +201,25 @@ def _taken_ports(added: Iterable[pb.ServiceSpec], specs: Iterable[pb.ServiceSpec
                 f"service {spec.name} was added by the deployment, and a rollback removes no service: run "
                 f'"swarmlet service rm {spec.name}", and then this command again'
             )
+
+
+def _number_to_restore(history: ServiceHistory, first_undone: pb.ServiceRevision) -> int:
+    """Returns the number of the revision before the undone one, unless a rollback has gone further back."""
+    number = number_before(first_undone)
+    if any(revision.number >= first_undone.number for revision in history.deployments):
+        return number
+    # Both lineages leave out rollbacks, whose own numbers say nothing about the age of their specs.
+    target = next(lineage([revision for revision in history.revisions if revision.number <= number]), None)
+    reached = next((r.number for r in lineage(history.revisions) if r.number < first_undone.number), number)
+    return reached if target is not None and reached < target.number else number
+
+
+def _further_back_hint(histories: Histories, deployments: Sequence[PastDeployment], steps: int) -> str:
+    """Names the next number of steps that reaches a deployment which is still in effect; empty if none."""
+    for more_steps in range(steps + 1, len(deployments) + 1):
+        if any(revision in histories[name].deployments for name, revision in deployments[-more_steps]):
+            return f": --steps {more_steps} goes further back"
+    return ""
 
 
 def _missing_services(

@@ -10,6 +10,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.revision import Revision
+from swarmlet.store.dependencies import restore_needs
 from swarmlet.store.following import note_replacement, note_rollback
 from swarmlet.store.tables import Tables
 
@@ -30,6 +31,7 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
             note_replacement(service, current.spec)
         if not is_submitted:
             note_rollback(service, current.spec)
+            restore_needs(view, service)
     if view.feature_level < LAST_GOOD_LEVEL:
         service.ClearField("last_good")
     if view.feature_level < CAUSES_LEVEL and service.update_status.cannot_roll_back:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.placement.overlap import Act, why_never_overlaps, why_no_overlap
+from swarmlet.placement.overlap import Act, allows_no_stop, why_never_overlaps, why_no_overlap
 from swarmlet.rules.data.writers import rollout_configs, several_writers_setting, why_one_writer
 from swarmlet.store.tables import Tables
 
@@ -27,7 +27,7 @@ def _warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
             f"despite start-first, a task of service {spec.name} stops before its successor starts: "
             f"{one_writer}. If two may write there at once, say so with {several_writers_setting(spec)}"
         )
-    if spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable:
+    if allows_no_stop(spec):
         task = pb.Task(spec=spec.task_template)
         obstacle = why_never_overlaps(view, spec, task)
         if reason := obstacle or why_no_overlap(view, spec, task, Act.UPDATE):

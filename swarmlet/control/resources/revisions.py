@@ -18,9 +18,12 @@ from swarmlet.control.base import ControlBase
 from swarmlet.control.changes.revision_changes import is_same_revision, scale_spec_like
 from swarmlet.control.references import find_named
 from swarmlet.control.validation.import_guard import awaited_constraints
+from swarmlet.placement.overlap import must_start_first
 from swarmlet.registry.reference import have_same_registry
-from swarmlet.rules.data.backup_coverage import saves_nothing
+from swarmlet.rules.data.backup_coverage import lacks_restore_volume, saves_nothing
 from swarmlet.rules.data.writers import keep_stop_first
+from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.services.spec_changes import update_config_of
 from swarmlet.rules.services.updates import is_verified, stored_templates
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
@@ -89,7 +92,7 @@ def new_revisions(
         revision.last_deployed_at.CopyFrom(
             last.created_at if last.deployment.id else last_deployed_before(last)
         )
-    if old is not None and old.update_status.state in UNFINISHED and not is_verified(old):
+    if old is not None and _is_skipped_by_rollbacks(view, old):
         revision.last_good_number = number_before(earlier[-1])
     if isinstance(request, pb.CreateServiceRequest | pb.UpdateServiceRequest) and request.deployment.id:
         revision.deployment.CopyFrom(request.deployment)
@@ -186,10 +189,10 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
 def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
     """Returns a copy of an earlier spec for a rollback, which keeps the present backups, budget and login.
 
-    The earlier spec keeps its own backup settings if the present ones would save nothing, because it has no
-    volume. Two settings are not restored: the constraint by which an imported service waited for a host that
-    has since migrated, and start-first for a service that writes to a host path. Nor does undoing a release
-    stop the service because `compose stop` came before that release.
+    A budget of 0 stays together with its update order start-first. The earlier spec keeps its own backup
+    settings if it lacks the volume that the present ones need. Two settings are not restored: the constraint
+    by which an imported service waited for a host that has since migrated, and start-first for a service that
+    writes to a host path. Nor does undoing a release stop the service because `compose stop` came before it.
     """
     earlier = deepcopy(earlier)
     if earlier.mode.replicated.stopped_replicas and not is_same_revision(earlier, present):
@@ -205,13 +208,17 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     earlier.ClearField("disruption_budget")
     if present.HasField("disruption_budget"):
         earlier.disruption_budget.CopyFrom(present.disruption_budget)
+    if must_start_first(present):
+        earlier.update_config.CopyFrom(update_config_of(earlier, "update_config"))
+        earlier.update_config.order = pb.UPDATE_ORDER_START_FIRST
     for constraint in set(awaited_constraints(earlier)) - set(awaited_constraints(present)):
         earlier.task_template.placement.constraints.remove(constraint)
     spec = deepcopy(earlier)
     spec.ClearField("backup")
     if present.HasField("backup"):
         spec.backup.CopyFrom(present.backup)
-    return earlier if saves_nothing(spec) else spec
+    loses_restore_volume = lacks_restore_volume(spec) and not lacks_restore_volume(present)
+    return earlier if saves_nothing(spec) or loses_restore_volume else spec
 
 
 def network_names(revisions: Iterable[pb.ServiceRevision]) -> dict[str, str]:
@@ -232,6 +239,20 @@ def rejoin_networks(view: Tables, spec: pb.ServiceSpec, names: Mapping[str, str]
         else:
             attachment.target = network.id
     return ", ".join(gone)
+
+
+def _is_skipped_by_rollbacks(view: Tables, service: pb.Service) -> bool:
+    """Whether the service's revision is not good yet, and its update is unfinished or its tasks have failed.
+
+    A release for a stopped service replaces no task, and so fails without an update.
+    """
+    if is_verified(service):
+        return False
+    if service.update_status.state in UNFINISHED:
+        return True
+    failures = (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+    tasks = (task for task in view.tasks.find("service", service.id) if task.status.state in failures)
+    return any(map(Revision(service, view.nodes.get).is_same_release, tasks))
 
 
 def _missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:

@@ -9,7 +9,13 @@ from pathlib import PurePosixPath
 from swarmlet.api import pb
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import storages
-from swarmlet.rules.data.volumes import describe_volumes, local_mounts, unwritten_folders, volume_names
+from swarmlet.rules.data.volumes import (
+    describe_volumes,
+    local_mounts,
+    unwritten_folders,
+    volume_names,
+    written_volumes,
+)
 from swarmlet.util.plurals import plural
 
 NO_BACKUP_LABEL = "swarmlet.no-backup"
@@ -39,6 +45,13 @@ def makes_dump(policy: pb.BackupPolicy) -> bool:
 def saves_nothing(spec: pb.ServiceSpec) -> bool:
     """Whether the service has a backup policy, but neither a dump nor a volume for it to save."""
     return spec.HasField("backup") and not makes_dump(spec.backup) and not local_mounts(spec.task_template)
+
+
+def lacks_restore_volume(spec: pb.ServiceSpec) -> bool:
+    """Whether the service can load a dump, but writes to no named local volume to load it into."""
+    return bool(spec.backup.database or spec.backup.restore_command) and not written_volumes(
+        spec.task_template
+    )
 
 
 def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
