@@ -285,7 +285,10 @@ class RootCA:
 
     def _signed(self, builder: x509.CertificateBuilder) -> bytes:
         """Signs the certificate with the root's key, and returns it as PEM."""
-        key = serialization.load_pem_private_key(self.private_key_pem, password=None)
+        # A user's key was validated when it was provided. For RSA, that takes up to a third of a second.
+        key = serialization.load_pem_private_key(
+            self.private_key_pem, password=None, unsafe_skip_rsa_key_validation=True
+        )
         assert isinstance(key, SigningKey)
         return join_certificates([builder.sign(key, _hash_for(key))])
 

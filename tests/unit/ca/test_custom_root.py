@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
 from swarmlet.api.errors import InvalidArgument
@@ -112,3 +114,21 @@ def test_a_restriction_that_spares_the_nodes_is_accepted(restriction) -> None:
     certificate = root_of(KEY, extra=restriction, is_critical=False)
 
     assert provided_root(certificate, KEY_PEM, NOW).certificate_pem == certificate
+
+
+@pytest.mark.integration
+def test_an_rsa_key_is_validated_when_it_is_provided_and_not_for_each_signature() -> None:
+    """Validation would block the leader's event loop once for every node that renews its certificate."""
+    key = rsa_key()
+    with mock.patch.object(
+        serialization, "load_pem_private_key", wraps=serialization.load_pem_private_key
+    ) as load:
+        root = provided_root(root_of(key), pem_of(key), NOW)
+        chain, _ = root.sign_pages(["shop.invalid"], NOW)
+
+    leaf, issuer = x509.load_pem_x509_certificates(chain)
+    leaf.verify_directly_issued_by(issuer)
+    assert [call.kwargs.get("unsafe_skip_rsa_key_validation", False) for call in load.mock_calls] == [
+        False,
+        True,
+    ]
