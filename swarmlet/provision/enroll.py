@@ -232,6 +232,18 @@ def check_state(host: Host) -> None:
         raise CliError(f'it is a locked manager: run "swarmlet -H {host.destination.url} swarm unlock"')
 
 
+def check_no_clone(options: GlobalOptions, host: Host, node: pb.Node, hint: str) -> None:
+    """Raises Refused, with the hint, if the checked host has the node's id but is only a clone of it."""
+    if host.membership is None:
+        return
+    is_elsewhere = node.status.state == pb.NODE_STATE_READY and node.status.addr not in host.addresses
+    # The only other error of a node is that it was removed.
+    if host.membership.state == "error" or (is_elsewhere and _lacks_session(options, host)):
+        raise Refused(
+            f"it is a copy of node {node.description.hostname} at {node.status.addr}, and has its id. {hint}"
+        )
+
+
 def _check_member(client: Client, options: GlobalOptions, host: Host, cluster_id: str, role: str) -> None:
     """Raises StepFailed unless the host's node is in this swarm, is no clone, and may get the role."""
     assert host.membership is not None
@@ -244,14 +256,11 @@ def _check_member(client: Client, options: GlobalOptions, host: Host, cluster_id
             found = client.get(pb.Node, host.membership.node_id)
         except NotFound:
             raise Refused(f'it was removed from this swarm: first run {leave} --force"') from None
-        is_elsewhere = found.status.state == pb.NODE_STATE_READY and found.status.addr not in host.addresses
-        # The only other error of a node is that it was removed.
-        if host.membership.state == "error" or (is_elsewhere and _lacks_session(options, host)):
-            raise Refused(
-                f"it is a copy of node {found.description.hostname} at {found.status.addr}, and has its id. "
-                f'To make it a node of its own, run {leave} --force", give it another hostname, and add it '
-                "again. It keeps the copied volumes"
-            )
+        hint = (
+            f'To make it a node of its own, run {leave} --force", give it another hostname, and add it '
+            "again. It keeps the copied volumes"
+        )
+        check_no_clone(options, host, found, hint)
         if role == "worker" and found.spec.role == pb.NODE_ROLE_MANAGER:
             raise Refused(f'it is a manager: run "swarmlet node demote {found.description.hostname}"')
 

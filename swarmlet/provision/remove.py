@@ -57,7 +57,7 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
     """
     client = options.connect()
     finder = HostFinder(client, options, _COMMAND)
-    targets = _find_targets(client, finder, references)
+    targets = _find_targets(client, options, finder, references)
     nodes = [target.node for target in targets if target.node is not None]
     removal_checks.check_removal(client, nodes, force=settings.force)
     urls = _other_managers(client, options, finder, nodes)
@@ -79,14 +79,16 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
             _remove_node_entry(client, node)
 
 
-def _find_targets(client: Client, finder: HostFinder, references: Sequence[str]) -> list[_Target]:
+def _find_targets(
+    client: Client, options: GlobalOptions, finder: HostFinder, references: Sequence[str]
+) -> list[_Target]:
     """Resolves the references to nodes and hosts, without duplicates. Raises CliError with all failures."""
     targets: dict[str, _Target] = {}
 
     def find(reference: str) -> None:
         if "@" in reference or reference.startswith("ssh://"):
             (host,) = hosts_from([reference])
-            target = _Target(_node_of(client, host), host)
+            target = _Target(_node_of(client, options, host), host)
         else:
             node = client.only_node(reference)
             target = _Target(node, _host_of(finder, node))
@@ -96,7 +98,7 @@ def _find_targets(client: Client, finder: HostFinder, references: Sequence[str])
     return list(targets.values())
 
 
-def _node_of(client: Client, host: Host) -> pb.Node | None:
+def _node_of(client: Client, options: GlobalOptions, host: Host) -> pb.Node | None:
     """Checks the host, and returns its node if the swarm still has that. Raises StepFailed."""
     host.check()
     with host.step("check the host"):
@@ -108,7 +110,11 @@ def _node_of(client: Client, host: Host) -> pb.Node | None:
             # A name alone identifies nothing: many servers are called "debian".
             url = host.destination.url
             nodes = [node for node in nodes if node.status.addr in host.addresses or leads_to(url, node)]
-        return next((node for node in nodes if _is_host_of(host, node)), None)
+        node = next((node for node in nodes if _is_host_of(host, node)), None)
+        if node is not None:
+            leave = f"swarmlet -H {host.destination.url} swarm leave --force"
+            enroll.check_no_clone(options, host, node, f'To remove only the copy, first run "{leave}"')
+        return node
 
 
 def _host_of(finder: HostFinder, node: pb.Node) -> Host | None:

@@ -38,6 +38,7 @@ class Server:
     volumes: list = field(default_factory=list)
     has_expired: bool = False
     renewed_with: str = ""
+    state: str = "active"
 
 
 class Servers:
@@ -170,7 +171,7 @@ class Servers:
             server = self._server_at(host.destination)
         host._facts = {"hostname": server.hostname}
         cluster_id = self.cluster.view.cluster().id
-        host.membership = Membership("active", server.node_id, cluster_id) if server.node_id else None
+        host.membership = Membership(server.state, server.node_id, cluster_id) if server.node_id else None
 
     def _install(self, host):
         self.on_install()

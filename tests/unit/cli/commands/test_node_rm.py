@@ -134,3 +134,17 @@ def test_plain_rm_of_a_running_node_points_to_the_flag(servers, third):
 
     for name in ("node3", "node4"):
         assert f'"swarmlet node rm --uninstall {name}"' in refusal_of(servers, f"node rm {name}")
+
+
+def test_a_clone_is_uninstalled_only_after_it_has_left_and_the_original_stays(servers):
+    servers.node(1)
+    original = servers.node(2, WORKER)
+    clone = servers.by_address["10.0.0.9"] = Server("node2", original.id, is_installed=True, state="error")
+    nodes = servers.nodes()
+
+    refusal = refusal_of(servers, "node rm --uninstall root@10.0.0.9")
+    assert "a copy of node node2" in refusal and "ssh://root@10.0.0.9 swarm leave --force" in refusal
+
+    clone.node_id = ""
+    result = servers.run("node rm --uninstall root@10.0.0.9")
+    assert (result.exit_code, clone.is_installed, servers.nodes()) == (0, False, nodes)
