@@ -21,7 +21,8 @@ from swarmlet.transport.addresses import is_ip_address
 
 _KEYS: Final = {
     "Mount": attrgetter("type", "source", "target", "read_only"),
-    "SecretReference": attrgetter("secret_name", "file.name"),
+    # Rotating a secret puts one of another name at the same target.
+    "SecretReference": attrgetter("file.name"),
     "ConfigReference": attrgetter("config_name", "file.name"),
     "PortConfig": attrgetter("protocol", "target_port", "published_port", "publish_mode"),
 }

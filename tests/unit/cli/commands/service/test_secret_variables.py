@@ -112,3 +112,18 @@ def test_an_update_by_dockers_client_keeps_the_variables(swarm):
     preserve_fields(requested.spec, current.spec, (1, 52))
 
     assert references(requested) == [("db", ["A"])]
+
+
+@pytest.mark.parametrize(("target", "variables"), [("db", ["A"]), ("other", [])])
+def test_a_secret_that_dockers_client_puts_at_the_same_target_inherits_the_variables(
+    swarm, target, variables
+):
+    swarm.run(*CREATE, "--secret", "source=db,env=A", "app")
+    current = swarm.service("app")
+    requested = pb.Service(spec=current.spec)
+    rotated = pb.SecretReference(secret_id="new", secret_name="db_v2", file={"name": target})
+    requested.spec.task_template.container_spec.secrets[0].CopyFrom(rotated)
+
+    preserve_fields(requested.spec, current.spec, (1, 52))
+
+    assert references(requested) == [(target, variables)]
