@@ -21,7 +21,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_terminal
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.data.volumes import LOST, VolumeKey, has_mounts, volume_keys
-from swarmlet.rules.nodes.constraints import parse_constraints
+from swarmlet.rules.nodes.constraints import NODE_LABEL_PREFIX, node_matches, parse_constraints
 from swarmlet.rules.services.updates import stored_templates
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.rules.tasks.task_image import complete_image
@@ -41,6 +41,7 @@ def recovery_transaction(
         hosts=assign_hosts(list(view.nodes), given.hostnames),
         holds_tasks=True,
     )
+    recovery.notes.extend(_lost_labels(recovery, view))
     _claim_volumes(tx, recovery)
     _forget_tasks(tx)
     for service in view.services:
@@ -249,4 +250,39 @@ def _rewrite_constraints(expressions: MutableSequence[str], recovery: pb.Recover
                 dropped.append(index)
     for index in reversed(dropped):
         del expressions[index]
-    return changes
+    return [*changes, *_replace_label_constraints(expressions, recovery, view)]
+
+
+def _replace_label_constraints(
+    expressions: MutableSequence[str], recovery: pb.Recovery, view: Tables
+) -> list[str]:
+    """Replaces constraints on labels that former nodes met, but no host does, by those nodes' hosts.
+
+    A host that replaces several nodes has only one value of each label. Returns a description of the change.
+    """
+    on_labels = [text for text in expressions if text.strip().lower().startswith(NODE_LABEL_PREFIX)]
+    if any(node_matches(on_labels, pb.Node(spec=host.spec)) for host in recovery.hosts):
+        return []
+    node_ids = {node.id for node in view.nodes if node_matches(on_labels, node)}
+    successors = [host.hostname for host in recovery.hosts if node_ids.intersection(host.replaces)]
+    if not successors:
+        return []
+    if len(successors) == 1:
+        on_hosts = [f"node.hostname=={successors[0]}"]
+    else:
+        others = (host.hostname for host in recovery.hosts if host.hostname not in successors)
+        on_hosts = [f"node.hostname!={hostname}" for hostname in others]
+    expressions[:] = dict.fromkeys([*(text for text in expressions if text not in on_labels), *on_hosts])
+    return [f'no host meets "{", ".join(on_labels)}", so it may run on {", ".join(successors)} instead']
+
+
+def _lost_labels(recovery: pb.Recovery, view: Tables) -> Iterator[str]:
+    """Yields a note for each label of a former node that has another value on the host that replaces it."""
+    for host in recovery.hosts:
+        for node in filter(None, map(view.nodes.get, sorted(host.replaces))):
+            for key, value in sorted(node.spec.labels.items()):
+                if host.spec.labels[key] != value and not key.startswith("swarmlet."):
+                    yield (
+                        f"the label {key}={value} of {node.description.hostname} is "
+                        f"{key}={host.spec.labels[key]} on {host.hostname}, which replaces several nodes"
+                    )

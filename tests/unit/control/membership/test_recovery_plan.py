@@ -202,3 +202,30 @@ def test_a_constraint_on_a_former_hostname_names_the_new_host():
     view = recovered(node, service, hostnames=["a", "new"])
 
     assert view.services.get(service.id).spec.task_template.placement.constraints == ["node.hostname==new"]
+
+
+@pytest.mark.parametrize(
+    ("hostnames", "constraint", "rewritten"),
+    [
+        ("a", "role==front", ["node.hostname==a"]),
+        ("a", "role!=back", ["node.hostname==a"]),
+        ("a b", "role==front", []),
+        ("a b c", "role==front", ["node.hostname!=c"]),
+        ("a", "role==back", ["node.labels.role==back"]),
+        ("a", "role==none", ["node.labels.role==none"]),
+        ("a b c d", "role==front", ["node.labels.role==front"]),
+    ],
+)
+def test_constraints_name_hosts_only_if_no_host_has_kept_their_label(hostnames, constraint, rewritten):
+    roles = ("back", "back", "back", "front", "front")
+    nodes = [a_node(f"n{i}", id=f"id-{i}", labels={"role": role}) for i, role in enumerate(roles)]
+    service = a_service("web")
+    service.spec.task_template.placement.constraints.append(f"node.labels.{constraint}")
+    store = make_store(a_cluster(feature_level=4), *nodes, service)
+    request = pb.RestoreRequest(recovery={"hostnames": hostnames.split()})
+
+    transaction = recovery_transaction(store.view, request, now=NOW, rng=random.Random(0))
+    store.apply(store.applied_index + 1, transaction.SerializeToString())
+
+    assert store.view.services.get(service.id).spec.task_template.placement.constraints == rewritten
+    assert any("role=front of n4 is role=back on" in note for note in store.view.cluster().recovery.notes)
