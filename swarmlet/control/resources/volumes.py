@@ -27,6 +27,7 @@ from swarmlet.rules.data.volumes import (
     volume_argument,
     volume_names,
 )
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -138,16 +139,23 @@ class Volumes(ControlBase):
 
 
 def _check_can_take_over(view: Tables, node: pb.Node, elsewhere: Sequence[pb.Task]) -> None:
-    """Raises FailedPrecondition if claiming a volume for `node`, which accepts no tasks, stops a service.
+    """Raises FailedPrecondition if claiming a volume stops a service that cannot run on `node`.
 
     `elsewhere` are the tasks that use the volume on other nodes; only serving ones count.
     """
-    names = sorted({task.service_name for task in elsewhere if is_serving(view, task)})[:_NAMES_MAX]
+    serving = [task for task in elsewhere if is_serving(view, task)]
+    names = sorted({task.service_name for task in serving})[:_NAMES_MAX]
     if names and not takes_tasks(node):
         raise FailedPrecondition(
             f"{view.hostname(node.id)} takes no tasks now, so the claim would stop {', '.join(names)}: "
             'wait until "swarmlet node ls" shows that node as Ready and Active'
         )
+    for task in serving:
+        if not node_matches(placement_of(view, task).constraints, node):
+            raise FailedPrecondition(
+                f"the constraints of service {task.service_name} exclude {view.hostname(node.id)}, so the "
+                "claim would stop it: choose another node, or first let the service run on both"
+            )
 
 
 def _claim_warnings(view: Tables, key: VolumeKey, node: pb.Node, elsewhere: Sequence[pb.Task]) -> list[str]:

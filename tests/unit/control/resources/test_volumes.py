@@ -93,6 +93,17 @@ async def test_claim_for_a_down_or_drained_node_is_refused_while_the_service_run
     assert (await claim(fixture_with(away, service), "c", force=True)).warnings == []
 
 
+async def test_claim_for_a_node_that_constraints_exclude_is_refused_while_the_service_runs():
+    service = a_database(pin_volumes=True)
+    service.spec.task_template.placement.constraints.append("node.hostname!=c")
+    excluded = a_host("c", "data")
+
+    with pytest.raises(FailedPrecondition, match="the constraints of service db exclude c"):
+        await claim(fixture_with(excluded, service, running(service)), "c", force=True)
+    await claim(fixture_with(excluded, service, running(service)), "b", force=True)
+    await claim(fixture_with(excluded, service), "c", force=True)
+
+
 async def test_claim_of_another_copy_warns_that_the_backups_hold_the_old_copy():
     service = a_database(pin_volumes=True)
     service.spec.backup.SetInParent()
