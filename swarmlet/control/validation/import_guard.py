@@ -16,11 +16,12 @@ was dropped.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from google.protobuf.json_format import MessageToJson, Parse, ParseError
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.data.storage import finds_data, mounts_by_target, storages
 from swarmlet.rules.nodes.constraints import parse_constraints
@@ -153,7 +154,11 @@ def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str
 def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, guarded: list[str]) -> Iterator[str]:
     """Yields an instruction for each guarded constraint that the new spec lacks."""
     kept = parse_constraints(new.placement.constraints)
-    needed = [*parse_constraints([text for text in guarded if text not in ("", PIN)])]
+    needed = []
+    for text in guarded:
+        # Users give the label too, with any value.
+        with suppress(InvalidArgument):
+            needed += parse_constraints([text])
     if any(storage.is_path for storage in storages(old)):
         # The user may have moved the path since the import, so the present hostname counts too.
         needed += (c for c in parse_constraints(old.placement.constraints) if c.key == "node.hostname")

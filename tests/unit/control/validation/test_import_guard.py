@@ -107,3 +107,11 @@ async def test_the_guard_outlasts_the_removal_of_its_service_and_passes_to_the_n
     assert (PIN in refusal.value.message) == bool(pin_volumes)
     assert second.spec.labels == imported().labels
     assert fixture.store.view.cluster().spec.labels == labels
+
+
+@pytest.mark.parametrize("value", ["", "true", "keep this==@"])
+def test_a_hold_that_a_user_has_given_can_be_removed_whatever_its_value(value):
+    held = from_file(ON_A)
+    held.labels[IMPORT_GUARD_LABEL] = value
+
+    check_import_guard(held, from_file(ON_A))
