@@ -13,6 +13,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
 from swarmlet.control.base import ControlBase
 from swarmlet.control.changes.revision_changes import is_same_revision, scale_spec_like
@@ -30,6 +31,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
 DEPLOYMENT_BYTES_MAX: Final = 16 << 10
+_ONE_OFF_RESTARTS: Final = (pb.RESTART_CONDITION_NONE, pb.RESTART_CONDITION_ON_FAILURE)
 
 
 class Revisions(ControlBase):
@@ -133,7 +135,8 @@ def last_deployed_before(revision: pb.ServiceRevision) -> Timestamp:
 def note_lost_deployments(tx: Transaction, removed: pb.Service) -> None:
     """Records in another service of the stack that deployments vanish with a removed service's revisions.
 
-    A rollback of the stack would otherwise take an earlier deployment for the last one.
+    A rollback of the stack would otherwise take an earlier deployment for the last one. Running a one-off
+    service, such as a smoke test, is no release that a rollback could undo, and so does not count.
     """
     stack, revisions = removed.spec.labels.get(STACK_LABEL), tx.view.history.revisions_of(removed.id)
     if not stack or not revisions:
@@ -141,9 +144,14 @@ def note_lost_deployments(tx: Transaction, removed: pb.Service) -> None:
     others = [other for other in tx.view.services.find("stack", stack) if other.id != removed.id]
     lost = {revision.deployment.id: revision.created_at for revision in revisions if revision.deployment.id}
     for other in others:
-        for revision in tx.view.history.revisions_of(other.id) if lost else ():
-            lost.pop(revision.deployment.id, None)
-    times = (*lost.values(), removed.lost_deployment_at, last_deployed_before(revisions[0]))
+        other_revisions = tx.view.history.revisions_of(other.id) if lost else []
+        # A one-off service keeps no deployment, since its own removal would not be recorded.
+        if other_revisions and not _is_one_off(tx.view, other, other_revisions):
+            for revision in other_revisions:
+                lost.pop(revision.deployment.id, None)
+    times = [removed.lost_deployment_at]
+    if not _is_one_off(tx.view, removed, revisions):
+        times += [*lost.values(), last_deployed_before(revisions[0])]
     newest_ns = max(time.ToNanoseconds() for time in times)
     if others and all(other.lost_deployment_at.ToNanoseconds() < newest_ns for other in others):
         with tx.edit(others[0]) as heir:
@@ -253,6 +261,22 @@ def _is_skipped_by_rollbacks(view: Tables, service: pb.Service) -> bool:
     failures = (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
     tasks = (task for task in view.tasks.find("service", service.id) if task.status.state in failures)
     return any(map(Revision(service, view.nodes.get).is_same_release, tasks))
+
+
+def _is_one_off(view: Tables, service: pb.Service, revisions: list[pb.ServiceRevision]) -> bool:
+    """Whether the service is an unscheduled job, or a program without ports or routes that was meant to end.
+
+    A failed test looks like a crashed server. It counts only if the service has no revision to go back to.
+    """
+    spec = service.spec
+    if is_job(spec.mode) or service.dependencies.must_complete:
+        return schedule_of(spec.mode) is None
+    is_always_restarted = spec.task_template.restart_policy.condition not in _ONE_OFF_RESTARTS
+    if is_always_restarted or spec.endpoint_spec.ports or spec.endpoint_spec.routes:
+        return False
+    statuses = [task.status for task in view.tasks.find("service", service.id)]
+    ends = {status.state for status in statuses if not status.interrupted}
+    return pb.TASK_STATE_COMPLETE in ends or (pb.TASK_STATE_FAILED in ends and len(revisions) == 1)
 
 
 def _missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:
