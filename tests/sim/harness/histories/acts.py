@@ -363,6 +363,7 @@ async def rollback_stack(operator: HistoryOperator, steps: int, force: bool) -> 
     targets: dict[str, list[Settings]] = {}
     for deployment in operator.past.deployments[-steps:]:
         targets = deployment | targets
+    targets = {key: old + operator.past.services[key].restored_before(old) for key, old in targets.items()}
     aims = {
         key: [replace(target, replicas=service.settings.replicas) for target in targets[key]]
         for key, service in operator.services.items()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from tests.sim.harness.histories.records import Record, Service
-from tests.sim.harness.histories.settings import Settings
+from tests.sim.harness.histories.settings import MIGRATION, Settings
 
 _KEPT_FIELDS = ("replicas", "label", "constraints", "has_port", "secret")
 
@@ -22,6 +22,16 @@ class ServicePast:
     needs: set[str] = field(default_factory=set)
     stopped_replicas: int = 0
     """What `compose start` brings back."""
+    restored: Settings | None = None
+    """Where the last rollback went, unless a deployment has changed the service since."""
+
+    def restored_before(self, targets: list[Settings]) -> list[Settings]:
+        """Returns what a rollback has restored, if that is older than a target. None goes forward again."""
+        history = [replace(settings, replicas=0) for settings in self.revisions.values()]
+        if self.restored is None or (restored := replace(self.restored, replicas=0)) not in history:
+            return []
+        later = history[history.index(restored) + 1 :]
+        return [restored] if any(replace(target, replicas=0) in later for target in targets) else []
 
     def origins(self, service: Service) -> list[Settings]:
         """Returns where a rollback of the next change goes: it skips what has never been rolled out."""
@@ -43,6 +53,8 @@ class Past:
         for key, old, new in record.lasting():
             if key in record.aims:
                 self._add_change(record, self.services[key], old, new)
+        if MIGRATION in self.services.keys() - record.after.services.keys():
+            self.deployments = [changes for changes in self.deployments if changes.keys() != {MIGRATION}]
         for key in self.services.keys() - record.after.services.keys():
             del self.services[key]
             for deployment in self.deployments:
@@ -62,6 +74,8 @@ class Past:
         return self.services[key].needs
 
     def _add_change(self, record: Record, past: ServicePast, old: Service, new: Service) -> None:
+        if old.revision != new.revision and (record.is_rollback or record.kind == "deploy"):
+            past.restored = new.settings if record.is_rollback else None
         origins = past.origins(old) + [old.settings] * record.is_rollback
         if record.kind == "deploy" and past.stopped_replicas:
             origins = [replace(origin, replicas=new.settings.replicas) for origin in origins]
