@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import yaml
 
+from tests.simulated import Behaviour
+
 AFTER_MIGRATION = {"migrate": {"condition": "service_completed_successfully"}}
+ROLLBACKS = ({"command": "compose -p shop rollback"}, {"command": "service rollback shop_web"})
 
 
 def service(image, replicas=1, **keys):
@@ -44,3 +49,26 @@ def behave(operator, choose):
     """Lets new tasks behave as `choose` says, or as their image does if it returns None."""
     for engine in engines(operator):
         engine.behaviour = lambda task, engine=engine: choose(task) or engine._behaviour_of_image(task)
+
+
+def stored(operator, name):
+    return operator._view.services.by_name(name)
+
+
+def record_runs(operator, *, failing=(), seconds=1.0):
+    """Lets tasks of the images `once:*` end. Returns the growing list of their images."""
+    runs = []
+
+    def choose(task):
+        image = task.spec.container_spec.image
+        if not image.startswith("once:"):
+            return None
+        runs.append(image)
+        return Behaviour(run_seconds=seconds, exit_code=int(image in failing))
+
+    behave(operator, choose)
+    return runs
+
+
+async def follow_advice(operator, output, command):
+    await run(operator, re.search(rf'"swarmlet ({command} [^"]+)"', output)[1])
