@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -20,6 +19,7 @@ from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.stack.plan import DeploymentPlan, make_plan, runs_once
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster, State, read_state
+from swarmlet.store.lineage import dependencies_at, lineage
 
 _SPEC_DIGESTS_MAX = 250
 """Limits the size of the record, which every revision of a deployment stores."""
@@ -43,11 +43,12 @@ class ServiceHistory:
         if self.service.HasField("dependencies"):
             return self.service.dependencies
         # Older releases have recorded them only in revisions.
-        return _role_in(reversed(self.revisions))
+        roles = (dependencies_of(revision.deployment) for revision in reversed(self.revisions))
+        return next(filter(None, roles), pb.Dependencies())
 
     def role_at(self, number: int) -> pb.Dependencies:
         """Returns the service's key and dependencies in the files from which a revision stems."""
-        return _role_in(lineage([revision for revision in self.revisions if revision.number <= number]))
+        return dependencies_at(self.revisions, number) or pb.Dependencies()
 
     @property
     def is_of_project(self) -> bool:
@@ -83,21 +84,6 @@ class ServiceHistory:
 Histories = Mapping[str, ServiceHistory]
 PastDeployment = list[tuple[str, pb.ServiceRevision]]
 """The revisions that one deployment has made, with the names of their services; the oldest first."""
-
-
-def lineage(revisions: Sequence[pb.ServiceRevision]) -> Iterator[pb.ServiceRevision]:
-    """Yields the revisions whose changes are in effect in the last of these, the newest first.
-
-    Rollbacks are left out, and so is what they have undone.
-    """
-    restored = math.inf
-    for revision in reversed(revisions):
-        if revision.number > restored:
-            continue
-        if revision.is_rollback:
-            restored = revision.restores
-        else:
-            yield revision
 
 
 def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
@@ -254,12 +240,6 @@ async def removal_order(
             return [*groups, rest]
         groups.append(first)
         rest = [service for service in rest if service.spec.name in needed]
-
-
-def _role_in(revisions: Iterable[pb.ServiceRevision]) -> pb.Dependencies:
-    """Returns the dependencies of the first of the revisions that files have made; empty if none is."""
-    roles = (dependencies_of(revision.deployment) for revision in revisions)
-    return next(filter(None, roles), pb.Dependencies())
 
 
 def _repeats(later: pb.Deployment, earlier: pb.Deployment) -> bool:

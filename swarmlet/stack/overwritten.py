@@ -20,10 +20,10 @@ from swarmlet.registry.reference import with_tag
 from swarmlet.rules.data.writers import clear_default_writer
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.updates import is_verified
-from swarmlet.stack.history import lineage
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.state import Cluster, State
 from swarmlet.store.authors import CONTROLLER
+from swarmlet.store.lineage import lineage
 from swarmlet.util.plurals import first_few
 
 Setting = tuple[str, str]

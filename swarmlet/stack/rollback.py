@@ -22,7 +22,6 @@ from swarmlet.stack.history import (
     PastDeployment,
     ServiceHistory,
     is_by_hand,
-    lineage,
     matters,
     past_deployments,
     plan_specs,
@@ -33,6 +32,7 @@ from swarmlet.stack.migrations import is_migration, plan_migration
 from swarmlet.stack.plan import DeploymentPlan, is_paused, published
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
+from swarmlet.store.lineage import lineage
 
 
 def rollback_target(

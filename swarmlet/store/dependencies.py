@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from swarmlet.api import pb
-from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.revision import revision_digest
+from swarmlet.store.lineage import dependencies_at
 from swarmlet.store.tables import Tables
 
 
@@ -22,18 +20,6 @@ def restore_needs(view: Tables, service: pb.Service) -> None:
     matches = (revision for revision in reversed(revisions) if revision_digest(revision.spec) == digest)
     if (restored := next(matches, None)) is None:
         return
-    needs = _needs_at(revisions, restored.number)
-    if needs is not None and needs != _needs_at(revisions, revisions[-1].number):
-        service.dependencies.needs[:] = needs
-
-
-def _needs_at(revisions: Sequence[pb.ServiceRevision], number: int) -> list[str] | None:
-    """Returns the dependencies in the files from which a revision stems; None if they are unknown."""
-    for revision in reversed(revisions):
-        if revision.number > number:
-            continue
-        if revision.is_rollback:
-            number = revision.restores
-        elif (dependencies := dependencies_of(revision.deployment)) is not None:
-            return list(dependencies.needs)
-    return None
+    earlier, undone = (dependencies_at(revisions, revision.number) for revision in (restored, revisions[-1]))
+    if earlier is not None and (undone is None or earlier.needs != undone.needs):
+        service.dependencies.needs[:] = earlier.needs
