@@ -24,7 +24,7 @@ from swarmlet.client.requests import warn
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.registry.logins import login_for
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
-from swarmlet.registry.reference import ImageReference, with_tag
+from swarmlet.registry.reference import ImageReference, have_same_registry, with_tag
 from swarmlet.rules.services.unpinned_images import is_unpinned, misses_rebuild, rebuild_warning
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
@@ -95,7 +95,12 @@ def put_images(
         # A lookup may lack the platforms, which the same image then keeps.
         for image in filter(None, (before[spec.name], kept.get(spec.name) or lookups[spec.name].found)):
             image.apply_to(spec.task_template)
-        spec.task_template.container_spec.pull_auth = lookups[spec.name].login
+        container, lookup = spec.task_template.container_spec, lookups[spec.name]
+        container.pull_auth = lookup.login
+        is_set_by_hand = spec.name in kept and not _if_version_of(kept[spec.name], lookup.image)
+        if with_auth and is_set_by_hand and not have_same_registry(container.image, lookup.image):
+            # No registry may get the login of another.
+            container.pull_auth = registry_auth(container.image)
     _share_builds_with_steps(specs)
     return {name: lookup.found for name, lookup in lookups.items()}
 

@@ -122,3 +122,12 @@ def test_a_rate_limit_names_the_flag_that_lifts_it(cluster, registry, tmp_path, 
 
     assert "--with-registry-auth" in result.output
     assert ("limits the rate" in result.output) != is_logged_in
+
+
+def test_a_kept_image_of_another_registry_does_not_get_the_login_for_the_files_image(cluster, registry):
+    cluster.run("service", "update", "-d", "--no-resolve-image", "--image", "ci.invalid/web:2", "shop_web")
+
+    deploy(cluster, registry.stack, "--detach", "--with-registry-auth", "--resolve-image", "changed")
+
+    container = cluster.service("shop_web").spec.task_template.container_spec
+    assert (container.image, container.pull_auth) == ("ci.invalid/web:2", b"")
