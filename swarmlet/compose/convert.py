@@ -64,6 +64,8 @@ class Stack:
     outside_values: OutsideValues = field(default_factory=OutsideValues, compare=False)
     is_project: bool = False
     """Whether the stack comes from `compose up`."""
+    with_profiles: Set[str] = frozenset()
+    """The services of a project that have a profile, by the name in the file."""
     commit: str = ""
     """The git commit of a project's checkout; empty without git."""
     set_variables: Sequence[str] | None = None

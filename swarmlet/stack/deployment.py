@@ -330,6 +330,7 @@ class Deployment:
         record.dependents.extend(change.dependents if change.key in self.pending else ())
         if not self._is_edit and change.key in stack.services:
             record.key, record.must_complete = change.key, change.key in stack.completing
+            record.has_profile = change.key in stack.with_profiles
             record.needs.extend(change.needs)
             record.left_out_needs.extend(stack.left_out_needs.get(change.key, ()))
         if record.key and stack.set_variables is not None:

@@ -17,17 +17,19 @@ from swarmlet.rules.tasks.task_changes import has_exited
 from swarmlet.stack.history import ServiceHistory
 
 _FAILURES = (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+_IN_PROGRESS = (pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING)
 
 
 def is_migration(history: ServiceHistory, number: int, tasks: Sequence[pb.Task]) -> bool:
     """Whether the service runs once: as its files declare, or as its revision `number` did by completing.
 
-    The present revision proves nothing, because a broken server may exit with 0 too.
+    The present revision proves nothing, because a broken server may exit with 0 too. Nor does the
+    completion of a service with a port or route, which no migration has.
     """
     if history.runs_once:
         return True
     spec = next((revision.spec for revision in history.revisions if revision.number == number), None)
-    if spec is None or is_job(spec.mode):
+    if spec is None or is_job(spec.mode) or spec.endpoint_spec.ports or spec.endpoint_spec.routes:
         return False
     policy = spec.task_template.restart_policy
     if policy.condition not in (pb.RESTART_CONDITION_NONE, pb.RESTART_CONDITION_ON_FAILURE):
@@ -39,7 +41,8 @@ def is_migration(history: ServiceHistory, number: int, tasks: Sequence[pb.Task])
 def plan_migration(service: pb.Service, tasks: Sequence[pb.Task]) -> tuple[pb.ServiceSpec | None, str]:
     """Returns the spec that stops the retries of a failed migration, if one is needed, and a note.
 
-    A later success would change the data under the earlier release. A first attempt is not interrupted.
+    A later success would change the data under the earlier release. A running attempt is not interrupted,
+    because that could leave the data half migrated.
     """
     name = service.spec.name
     attempts = _tasks_of(service, service.spec, tasks)
@@ -47,7 +50,8 @@ def plan_migration(service: pb.Service, tasks: Sequence[pb.Task]) -> tuple[pb.Se
         return None, f"service {name} runs once, and is not run again: what it did to data stays"
     if is_global(service.spec.mode):
         return None, f"service {name} runs once, and has not ended yet. {how_to_stop(service.spec)}"
-    if not any(task.status.state in _FAILURES for task in attempts):
+    states = {task.status.state for task in attempts}
+    if states.isdisjoint(_FAILURES) or states.intersection(_IN_PROGRESS):
         return (
             None,
             f'service {name} runs once, and has not ended yet: "swarmlet service scale {name}=0" stops it',

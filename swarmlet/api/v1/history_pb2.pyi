@@ -166,6 +166,7 @@ class Deployment(_message.Message):
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
     LEFT_OUT_NEEDS_FIELD_NUMBER: _builtins.int
     SPEC_DIGESTS_FIELD_NUMBER: _builtins.int
+    HAS_PROFILE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same for all its services, and when the same files are deployed again."""
     stack: _builtins.str
@@ -178,6 +179,8 @@ class Deployment(_message.Message):
     """The commit that the project's checkout was at; empty without git."""
     is_partial: _builtins.bool
     """It has only brought mounted files, so the service has kept the settings that its files lack."""
+    has_profile: _builtins.bool
+    """The project's files give the service a profile, so it is deployed only on request."""
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services that it removed."""
@@ -218,10 +221,11 @@ class Deployment(_message.Message):
         is_partial: _builtins.bool = ...,
         left_out_needs: _abc.Iterable[_builtins.str] | None = ...,
         spec_digests: _abc.Iterable[_builtins.int] | None = ...,
+        has_profile: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["variables", b"variables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "dependents", b"dependents", "id", b"id", "is_partial", b"is_partial", "is_project", b"is_project", "key", b"key", "left_out_needs", b"left_out_needs", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "spec_digests", b"spec_digests", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "dependents", b"dependents", "has_profile", b"has_profile", "id", b"id", "is_partial", b"is_partial", "is_project", b"is_project", "key", b"key", "left_out_needs", b"left_out_needs", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "spec_digests", b"spec_digests", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -266,7 +266,7 @@ def _is_skipped_by_rollbacks(view: Tables, service: pb.Service) -> bool:
 def _is_one_off(view: Tables, service: pb.Service, revisions: list[pb.ServiceRevision]) -> bool:
     """Whether the service is an unscheduled job, or a program without ports or routes that was meant to end.
 
-    A failed test looks like a crashed server. It counts only if the service has no revision to go back to.
+    A failed test looks like a crashed server. It counts only if it has a profile, and no earlier revision.
     """
     spec = service.spec
     if is_job(spec.mode) or service.dependencies.must_complete:
@@ -276,7 +276,8 @@ def _is_one_off(view: Tables, service: pb.Service, revisions: list[pb.ServiceRev
         return False
     statuses = [task.status for task in view.tasks.find("service", service.id)]
     ends = {status.state for status in statuses if not status.interrupted}
-    return pb.TASK_STATE_COMPLETE in ends or (pb.TASK_STATE_FAILED in ends and len(revisions) == 1)
+    is_test = len(revisions) == 1 and revisions[0].deployment.has_profile
+    return pb.TASK_STATE_COMPLETE in ends or (pb.TASK_STATE_FAILED in ends and is_test)
 
 
 def _missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:

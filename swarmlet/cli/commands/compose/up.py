@@ -108,6 +108,7 @@ def deploy_project(
     stack = replace(
         stack,
         is_project=True,
+        with_profiles={key for key, service in selected.items() if service.get("profiles")},
         commit=check_commit(client, origin, is_partial=bool(keys), asks=asks),
         set_variables=set_variables(application),
         overridden_name=origin.overridden_name,

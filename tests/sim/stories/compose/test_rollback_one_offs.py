@@ -130,3 +130,45 @@ async def test_a_removed_migration_does_not_hide_the_lost_release_of_a_removed_s
     await compose(operator, "rollback", status=1)
 
     assert images(operator, "shop_db") == ["ok:16"]
+
+
+@story(on_workers)
+async def test_a_rollback_is_refused_after_the_removal_of_an_added_worker_that_crashed(operator):
+    for db in ("ok:15", "ok:16"):
+        await up(operator, db=service(db))
+    await up(operator, "--wait-timeout 20s", status=1, db=service("ok:16"), worker=service("crash:1"))
+    await run(operator, "service rm shop_worker")
+
+    assert "a removed service" in await compose(operator, "rollback", status=1)
+
+
+@story(on_workers)
+async def test_a_rollback_does_not_interrupt_a_migration_whose_first_attempt_has_failed(operator):
+    def release(tag):
+        migrate = service(f"once:{tag}", restart="on-failure")
+        web = service(f"ok:{tag}", depends_on=AFTER_MIGRATION)
+        return {"migrate": migrate, "web": web, "worker": service(f"ok:{tag}")}
+
+    record_runs(operator)
+    await up(operator, **release(1))
+    attempts = iter([Behaviour(run_seconds=1, exit_code=1), Behaviour(run_seconds=600)])
+    behave(operator, lambda task: next(attempts) if task.service_name == "shop_migrate" else None)
+    await up(operator, "--wait-timeout 1m", status=1, **release(2))
+
+    output = await compose(operator, "rollback")
+
+    assert (images(operator, "shop_migrate"), images(operator, "shop_worker")) == (["once:2"], ["ok:1"])
+    await follow_advice(operator, output, "service scale")
+    assert images(operator, "shop_migrate") == []
+
+
+@story(on_workers)
+async def test_a_server_with_a_port_is_rolled_back_although_it_once_exited_with_0(operator):
+    record_runs(operator, seconds=100)
+    await up(operator, web=service("once:1", ports=["8080:80"]))
+    await asyncio.sleep(120)
+    await up(operator, "--wait-timeout 20s", status=1, web=service("crash:2", ports=["8080:80"]))
+
+    await compose(operator, "rollback")
+
+    assert images(operator, "shop_web") == ["once:1"]
