@@ -18,6 +18,7 @@ from swarmlet.api.errors import Conflict, NotFound, SwarmletError, TooOld
 from swarmlet.compose.up.names import service_name
 from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.convergence.goal import Goal
+from swarmlet.rules.data.writers import has_default_writer
 from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.revision import is_held_back
@@ -296,9 +297,11 @@ class Deployment:
     def _needs_update(self, change: ServiceChange, service: pb.Service) -> bool:
         """Whether the service has to be sent an update.
 
-        Even without changes, a deployment stores credentials and dependencies, resumes a paused update, and
-        clears the status of a completed rollback.
+        Even without changes, a deployment stores credentials, dependencies and the mark of a default single
+        writer, resumes a paused update, and clears the status of a completed rollback.
         """
+        if has_default_writer(change.spec) != has_default_writer(service.spec):
+            return True
         has_login = bool(change.spec.task_template.container_spec.pull_auth)
         if change.is_changed or change.revision or has_login or self._has_other_dependencies(change, service):
             return True

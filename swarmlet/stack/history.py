@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
@@ -14,7 +15,7 @@ from swarmlet.compose.convert import Stack
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
 from swarmlet.control.resources.revisions import is_of_project, last_deployed_before, number_before
-from swarmlet.rules.data.writers import clear_default_writer
+from swarmlet.rules.data.writers import SINGLE_WRITER_LABEL, clear_default_writer, has_default_writer
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.stack.plan import DeploymentPlan, make_plan, runs_once
 from swarmlet.stack.references import versions_of
@@ -108,7 +109,12 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
             edited.add(name)
         elif found and revision.is_rollback and _goes_beyond(found[-1], histories[name], revision):
             edited.update(histories)
-    restarts = {(name, entry.revision.number) for name, entry in every if _is_restart(entry)}
+    # The changes of a service's oldest revision are unknown.
+    restarts = {
+        (name, entry.revision.number)
+        for name, entry in every
+        if _is_restart(entry) and entry.revision.number > histories[name].revisions[0].number
+    }
     for index in range(len(found) - 1, 0, -1):
         if all((name, revision.number) in restarts for name, revision in found[index]):
             found[index - 1] += found.pop(index)
@@ -134,17 +140,22 @@ def identify_deployment(specs: Iterable[pb.ServiceSpec]) -> pb.Deployment:
 
     Replicas, credentials and restarts do not count, so that a retry gets the same. Clears them in the specs.
     """
-    contents = []
+    contents, digests = [], []
     for spec in sorted(specs, key=lambda spec: spec.name):
         spec.task_template.force_update = 0
         spec.task_template.container_spec.ClearField("pull_auth")
         if spec.mode.HasField("replicated"):
             spec.mode.replicated.replicas = 0
-        clear_default_writer(spec)
+        undecided = deepcopy(spec)
+        clear_default_writer(undecided)
+        digests.append(int.from_bytes(sha256(undecided.SerializeToString(deterministic=True)).digest()[:8]))
+        if has_default_writer(spec):
+            # The id stays that of version 0.10, which recorded no digests, and set no label.
+            del spec.labels[SINGLE_WRITER_LABEL]
         contents.append(spec.SerializeToString(deterministic=True))
     record = pb.Deployment(id=sha256(b"".join(contents)).hexdigest()[:16])
     if len(contents) <= _SPEC_DIGESTS_MAX:
-        record.spec_digests.extend(int.from_bytes(sha256(content).digest()[:8]) for content in contents)
+        record.spec_digests.extend(digests)
     return record
 
 
@@ -249,8 +260,11 @@ def _repeats(later: pb.Deployment, earlier: pb.Deployment) -> bool:
 
 
 def _is_restart(entry: HistoryEntry) -> bool:
-    """Whether the revision only replaces the tasks."""
-    return [change.path for change in entry.changes] == ["TaskTemplate.ForceUpdate"]
+    """Whether the revision at most replaces the tasks.
+
+    A leader of version 0.10 also makes a revision if only the default single writer changes.
+    """
+    return all(change.path == "TaskTemplate.ForceUpdate" for change in entry.changes)
 
 
 def _goes_beyond(deployment: PastDeployment, history: ServiceHistory, rollback: pb.ServiceRevision) -> bool:

@@ -27,6 +27,7 @@ from swarmlet.control.validation.network_spec import differences
 from swarmlet.control.validation.other_stacks import other_data_refusal
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
+from swarmlet.rules.data.writers import mark_writer_like
 from swarmlet.rules.routes.spec import route_name
 from swarmlet.stack.checks import check, refused_secrets, refused_users
 from swarmlet.stack.references import Ids, refer_by_id, versions_of
@@ -98,11 +99,12 @@ class ServiceChange:
 
     @property
     def is_changed(self) -> bool:
-        """Whether more than credentials would change."""
+        """Whether more than credentials and the mark of a default single writer would change."""
         if self.current is None:
             return True
         requested = self.requested
         requested.task_template.container_spec.ClearField("pull_auth")
+        mark_writer_like(requested, self.current.spec)
         return requested != self.current.spec
 
     @property

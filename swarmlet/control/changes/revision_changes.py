@@ -11,7 +11,12 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.jobs import is_empty_job
 from swarmlet.control.changes.difference import Difference, differences
-from swarmlet.rules.data.writers import clear_default_writer, has_default_writer, set_default_writer
+from swarmlet.rules.data.writers import (
+    clear_default_writer,
+    has_default_writer,
+    mark_writer_like,
+    set_default_writer,
+)
 
 _DIGEST_LENGTH: Final = len("@sha256:") + 12
 _ITEM: Final = re.compile(r"(Env|Secrets|Configs|Labels|Mounts|Networks|Ports|Routes)\[(.*?)\]")
@@ -77,6 +82,7 @@ def is_same_revision(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
 def scale_spec_like(spec: pb.ServiceSpec, other: pb.ServiceSpec) -> None:
     """Gives `spec` the replicas of `other`, and the default single writer that goes with that number."""
     scale_like(spec.mode, other.mode)
+    mark_writer_like(spec, other)
     if has_default_writer(spec) != has_default_writer(other):
         clear_default_writer(spec)
         set_default_writer(spec)

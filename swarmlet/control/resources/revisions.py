@@ -22,7 +22,7 @@ from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.placement.overlap import must_start_first
 from swarmlet.registry.reference import have_same_registry
 from swarmlet.rules.data.backup_coverage import lacks_restore_volume, saves_nothing
-from swarmlet.rules.data.writers import keep_stop_first
+from swarmlet.rules.data.writers import keep_stop_first, mark_writer_like
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.services.spec_changes import update_config_of
 from swarmlet.rules.services.updates import is_verified, stored_templates
@@ -206,6 +206,7 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     if earlier.mode.replicated.stopped_replicas and not is_same_revision(earlier, present):
         scale_spec_like(earlier, present)
     keep_stop_first(earlier, present)
+    mark_writer_like(earlier, present)
     if any(schedule_of(version.mode) is not None for version in (earlier, present)):
         # A higher count would run the job at once, off its schedule.
         earlier.task_template.force_update = present.task_template.force_update

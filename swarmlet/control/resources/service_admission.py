@@ -42,7 +42,7 @@ from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.control.validation.unrunnable import check_runnable
 from swarmlet.rules.data.project_files import folder_names, saved_files
-from swarmlet.rules.data.writers import rollback_refusal, second_writer_refusal
+from swarmlet.rules.data.writers import mark_writer_like, rollback_refusal, second_writer_refusal
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.dependencies import dependencies_of
@@ -196,7 +196,10 @@ def _updated(
         changed = current if is_rolling_back(current) else _rolled_back(view, current, None, now)
     else:
         spec = _updated_spec(view, current, request.spec, checks)
-        changed = after_event(view, current, updates.SpecSubmitted(spec), now)
+        # Another mark alone is an update without changes, which leaves the previous spec to a rollback.
+        marked = deepcopy(current)
+        mark_writer_like(marked.spec, spec)
+        changed = after_event(view, marked, updates.SpecSubmitted(spec), now)
         if (dependencies := dependencies_of(request.deployment)) is not None:
             changed.dependencies.CopyFrom(dependencies)
     if not is_same_revision(changed.spec, current.spec):

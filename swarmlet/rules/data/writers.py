@@ -146,6 +146,18 @@ def clear_default_writer(spec: pb.ServiceSpec) -> None:
         del spec.labels[SINGLE_WRITER_LABEL]
 
 
+def mark_writer_like(spec: pb.ServiceSpec, other: pb.ServiceSpec) -> None:
+    """Marks a single writer as the default exactly if `other`, a single writer too, is marked so.
+
+    The mark is no part of a release. Clients up to version 0.10 do not send it, and their revisions lack it.
+    """
+    if all(s.task_template.placement.single_writer and not allows_writers(s) for s in (spec, other)):
+        if has_default_writer(other):
+            spec.labels[SINGLE_WRITER_LABEL] = _DEFAULT
+        elif has_default_writer(spec):
+            del spec.labels[SINGLE_WRITER_LABEL]
+
+
 def why_one_writer(spec: pb.ServiceSpec, *earlier: pb.TaskSpec) -> str:
     """Says why two tasks of a slot never run at once, whatever the update order; empty if they may.
 

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import contextmanager
+from operator import eq
+from unittest import mock
+
+from swarmlet.rules.data.writers import SINGLE_WRITER_LABEL, has_default_writer, set_default_writer
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.releases import (
+    AFTER_MIGRATION,
+    ROLLBACKS,
     compose,
     follow_advice,
     images,
+    record_runs,
     run,
     service,
+    stored,
     up,
 )
 
@@ -56,3 +66,83 @@ async def test_scaling_a_service_with_a_volume_is_no_deployment(operator):
     await compose(operator, "rollback")
 
     assert (images(operator, "shop_web"), is_single_writer(operator)) == (["ok:1"], True)
+
+
+@contextmanager
+def earlier_client():
+    """Lets `compose up` act as in version 0.10, which sent neither the label nor the digests of specs."""
+
+    def set_without_label(spec):
+        set_default_writer(spec)
+        spec.labels.pop(SINGLE_WRITER_LABEL, None)
+
+    with (
+        mock.patch("swarmlet.compose.up.service.set_default_writer", set_without_label),
+        mock.patch("swarmlet.stack.history._SPEC_DIGESTS_MAX", 0),
+    ):
+        yield
+
+
+@story(on_workers, *ROLLBACKS)
+async def test_the_label_of_the_default_is_no_release_and_outlasts_a_rollback(operator):
+    with earlier_client():
+        for tag in (1, 2):
+            await up(operator, web=service(f"ok:{tag}", volumes=UPLOADS))
+    await up(operator, web=service("ok:2", volumes=UPLOADS))
+
+    await run(operator, operator.case["command"])
+
+    assert images(operator, "shop_web") == ["ok:1"]
+    assert has_default_writer(stored(operator, "shop_web").spec)
+
+
+@story(on_workers)
+async def test_a_revision_that_an_earlier_leader_made_for_the_label_is_no_deployment(operator):
+    with earlier_client():
+        await up(operator, web=service("ok:1", volumes=UPLOADS), worker=service("ok:1"))
+        await up(operator, web=service("ok:1", volumes=UPLOADS), worker=service("ok:2"))
+    with mock.patch("swarmlet.control.resources.revisions.is_same_revision", eq):
+        await up(operator, "web", web=service("ok:1", volumes=UPLOADS), worker=service("ok:2"))
+    assert len(operator._view.history.revisions_of(stored(operator, "shop_web").id)) == 2
+
+    await compose(operator, "rollback")
+
+    assert images(operator, "shop_worker") == ["ok:1"]
+
+
+@story(on_workers)
+async def test_a_retry_belongs_to_the_release_that_an_earlier_client_began(operator):
+    def release(tag):
+        web = service(f"ok:{tag}", volumes=UPLOADS, depends_on=AFTER_MIGRATION)
+        return {"migrate": service(f"once:{tag}"), "web": web, "worker": service(f"ok:{tag}")}
+
+    record_runs(operator, failing=["once:2"])
+    with earlier_client():
+        await up(operator, **release(1))
+        await up(operator, status=1, **release(2))
+    record_runs(operator)
+    await up(operator, **release(2))
+
+    await compose(operator, "rollback")
+
+    assert images(operator, "shop_web") == images(operator, "shop_worker") == ["ok:1"]
+
+
+@story(on_workers)
+async def test_the_up_that_adds_the_label_starts_a_crashed_service_and_nothing_else(operator):
+    runs = record_runs(operator, failing=["once:web"], seconds=60)
+    services = {
+        "db": service("ok:1", volumes=["data:/data"]),
+        "seed": service("once:seed", volumes=["seeds:/seeds"], depends_on=["db"]),
+        "web": service("once:web", volumes=UPLOADS, restart="no"),
+    }
+    with earlier_client():
+        await up(operator, **services)
+    await asyncio.sleep(120)
+    (db_task,) = operator.running()
+    runs.clear()
+
+    await up(operator, **services)
+
+    assert runs == ["once:web"]
+    assert db_task.id in {task.id for task in operator.running()}
