@@ -128,10 +128,10 @@ class Attachments:
 
     def addresses(self) -> dict[str, set[IPv4Address]]:
         """The IPv4 addresses on each network."""
-        found: dict[str, set[IPv4Address]] = defaultdict(set)
+        addresses_by_network: dict[str, set[IPv4Address]] = defaultdict(set)
         for endpoint in self._joined.values():
-            found[endpoint.network_id].add(endpoint.ip)
-        return found
+            addresses_by_network[endpoint.network_id].add(endpoint.ip)
+        return addresses_by_network
 
     async def add_network(self, engine_network: str, network_id: str, *, has_ipam: bool = False) -> None:
         self._networks[engine_network] = network_id

@@ -233,8 +233,8 @@ class KernelDataplane:
 
     def table_after_reboot(self) -> EndpointTable | None:
         """Returns a table with only the saved attachable networks, or None if there are none. Thread-safe."""
-        known = self._addresses.saved_networks()
-        return EndpointTable(networks=known) if known else None
+        saved_networks = self._addresses.saved_networks()
+        return EndpointTable(networks=saved_networks) if saved_networks else None
 
     def task_addresses(self) -> set[tuple[str, str]]:
         """The network ids and IPv4 addresses at which tasks' containers are plugged in."""
@@ -256,16 +256,16 @@ class KernelDataplane:
 
     def errors(self) -> Sequence[str]:
         """Returns the current errors of the reconciler, the data path and the published ports."""
-        own = filter(None, [self._reconciler.error, self.data_path_error()])
-        return [*own, *self._ports.errors()]
+        local_errors = filter(None, [self._reconciler.error, self.data_path_error()])
+        return [*local_errors, *self._ports.errors()]
 
     def data_path_error(self) -> str:
         """Why the packets of containers do not take the data path; empty if they do, or there is none."""
         path, table = self.data_path, self._reconciler.table
         if path is None:
             return ""
-        known = None if table is None else table.nodes.get(self._node_id)
-        is_ignored = known is not None and known.address == str(self._address) != str(path.address)
+        local_node = None if table is None else table.nodes.get(self._node_id)
+        is_ignored = local_node is not None and local_node.address == str(self._address) != str(path.address)
         return path.error or (DATA_PATH_IGNORED if is_ignored else "")
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
@@ -319,10 +319,10 @@ class KernelDataplane:
         if table is None or desired is None:
             return {}
         sources: dict[str, Source] = {}
-        place, namespace = self._reconciler.place, self._ports.namespace
-        if place is not None and namespace is not None:
-            sources[place.network_id] = Source(namespace.run, place.address.ip)
-            if self._path_probes.covers(table, place.network_id, paths):
+        attachment, namespace = self._reconciler.ingress_attachment, self._ports.namespace
+        if attachment is not None and namespace is not None:
+            sources[attachment.network_id] = Source(namespace.run, attachment.address.ip)
+            if self._path_probes.covers(table, attachment.network_id, paths):
                 return await self._path_probes.probe(table, sources, paths)
         # The oldest first: the other nodes may have no route to a new container yet.
         for sandbox in self._sandboxes.opened():
@@ -387,8 +387,12 @@ class KernelDataplane:
         """Checks that TCP passes to the other nodes, and reports each change of the result."""
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
-            place, namespace = self._reconciler.place, self._ports.namespace
-            source = None if place is None or namespace is None else Source(namespace.run, place.address.ip)
+            attachment, namespace = self._reconciler.ingress_attachment, self._ports.namespace
+            source = (
+                None
+                if attachment is None or namespace is None
+                else Source(namespace.run, attachment.address.ip)
+            )
             before = self._tcp_probes.failing
             try:
                 await self._tcp_probes.probe(self._reconciler.in_overlays, source)

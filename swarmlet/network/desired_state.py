@@ -91,17 +91,19 @@ class NetworkReader(Generic[T]):
 
     def __init__(self, read_one: Callable[[pb.Network, Sequence[ServiceOnNetwork]], T | None]) -> None:
         self._read_one = read_one
-        self._known: dict[str, tuple[object, T | None]] = {}
+        self._cache: dict[str, tuple[object, T | None]] = {}
 
     def read(self, table: EndpointTable, services: Mapping[str, Sequence[ServiceOnNetwork]]) -> list[T]:
         """Returns the results for the table's networks, except None. `services`: by network id."""
-        before, self._known = self._known, {}
+        before, self._cache = self._cache, {}
         for network_id, network in table.networks.items():
             inputs = network, services.get(network_id, ())
-            known = before.get(network_id)
-            result = known[1] if known and known[0] == inputs else self._read_one(*inputs)
-            self._known[network_id] = inputs, result
-        return [result for _, result in self._known.values() if result is not None]
+            cached_entry = before.get(network_id)
+            result = (
+                cached_entry[1] if cached_entry and cached_entry[0] == inputs else self._read_one(*inputs)
+            )
+            self._cache[network_id] = inputs, result
+        return [result for _, result in self._cache.values() if result is not None]
 
 
 class Reader:
@@ -162,7 +164,7 @@ class DesiredState:
     def has(self, network_id: str, node_id: str, address: IPv4Address) -> bool:
         """Whether the table has a container with this address on the given network and node."""
         services = self.services.get(network_id, ())
-        return any((node_id, address) == place[:2] for service in services for place in service.places)
+        return any((node_id, address) == location[:2] for service in services for location in service.places)
 
     def target_ports(self, address: IPv4Address, service_id: str) -> frozenset[TargetPort]:
         """Returns the target ports of the task with this address on the ingress network.
@@ -218,10 +220,10 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
     for endpoint in service.endpoints:
         for attachment in endpoint.networks:
             addresses = list(map(_address, attachment.addresses))
-            own = next((address for address in addresses if isinstance(address, IPv4Address)), None)
-            if own is not None:
+            ipv4_address = next((address for address in addresses if isinstance(address, IPv4Address)), None)
+            if ipv4_address is not None:
                 tasks[attachment.network_id].append(
-                    _Task(endpoint, own, tuple(addresses), attachment.aliases)
+                    _Task(endpoint, ipv4_address, tuple(addresses), attachment.aliases)
                 )
     targets = _target_ports(service, pb.TaskEndpoint())
     for network_id in dict.fromkeys((*reported, *tasks)):

@@ -39,14 +39,14 @@ async def stand_in(
 
     Calls `answers` once names resolve.
     """
-    known = Attachments(attachments)
-    await asyncio.to_thread(known.load)
+    saved_attachments = Attachments(attachments)
+    await asyncio.to_thread(saved_attachments.load)
     rng = random.SystemRandom()
     responder = Responder(rng)
     responder.use(Reader(without_ipv6=bool(why_no_ipv6())).read(table).names)
     upstream = Upstream(rng=rng)
     by_path: dict[str, Sandbox] = {}
-    for joined in known.all():
+    for joined in saved_attachments.all():
         if joined.sandbox and is_sandbox(Path(joined.sandbox)):
             if joined.sandbox not in by_path:
                 by_path[joined.sandbox] = _dns_only_sandbox(joined, responder, upstream)

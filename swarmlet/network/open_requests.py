@@ -73,8 +73,8 @@ def _other_replicas(table: EndpointTable, task: pb.Task) -> list[pb.TaskEndpoint
     """Returns the other endpoints of the task's service; none if the task itself is not draining."""
     services = (service for service in table.services if service.service_id == task.service_id)
     endpoints = {endpoint.task_id: endpoint for service in services for endpoint in service.endpoints}
-    own = endpoints.pop(task.id, pb.TaskEndpoint())
-    return list(endpoints.values()) if own.state == pb.ENDPOINT_STATE_DRAINING else []
+    task_endpoint = endpoints.pop(task.id, pb.TaskEndpoint())
+    return list(endpoints.values()) if task_endpoint.state == pb.ENDPOINT_STATE_DRAINING else []
 
 
 def _is_serving(replicas: Collection[pb.TaskEndpoint]) -> bool:
@@ -92,8 +92,10 @@ def _has_requests(addresses: Collection[str] | None, peers: Collection[str], sil
 
     for connection in server_connections():
         if has_request(connection, silent_seconds):
-            own, peer = ip_address(connection.ends.own), ip_address(connection.ends.peer)
-            is_served = not own.is_loopback if addresses is None else str(own) in addresses
+            local_address, peer = ip_address(connection.ends.own), ip_address(connection.ends.peer)
+            is_served = (
+                not local_address.is_loopback if addresses is None else str(local_address) in addresses
+            )
             if is_served and str(peer) not in peers:
                 return True
     return False

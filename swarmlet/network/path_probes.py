@@ -146,8 +146,8 @@ class PathProbes:
         if table is not self._table:
             self._table, self._tasks = table, defaultdict(list)
             for tasks in self._reader.read(table.services):
-                for place, address in tasks:
-                    self._tasks[place].append(address)
+                for location, address in tasks:
+                    self._tasks[location].append(address)
         return self._tasks.get((network_id, node_id), [])
 
 

@@ -121,7 +121,7 @@ class Reachability:
         self._path_reader = ServiceReader(partial(_paths_to, self._encrypted))
         self._to_tasks = _PathRotation(node_id, PROBES_MAX)
         self._to_idle_nodes = _PathRotation(node_id, IDLE_PROBES_MAX)
-        self._listed: EndpointTable | None = None
+        self._listed_table: EndpointTable | None = None
         """The table whose paths these two have."""
         self._down: set[str] = set()
         """The ids of its nodes that the leader has marked as Down."""
@@ -219,9 +219,9 @@ class Reachability:
     def _refresh_paths(self) -> None:
         """Recomputes the paths to probe and the Down nodes, if the table has changed."""
         table = self._received
-        if table is self._listed:
+        if table is self._listed_table:
             return
-        self._listed = table
+        self._listed_table = table
         to_tasks = set[NodePath]().union(*self._path_reader.read(table.services))
         to_nodes = set(map(NodePath, table.nodes))
         self._down = {node.node_id for node in table.nodes.values() if node.is_down}

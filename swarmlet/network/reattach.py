@@ -50,18 +50,20 @@ async def plug_in_again(
         (endpoint.network_id, mac_of(endpoint.ip)): endpoint for endpoint in joined if endpoint.sandbox
     }
     restored = 0
-    for place in lost:
-        found = by_place.get(place)
-        if found is None or not is_sandbox(Path(found.sandbox)):
+    for location in lost:
+        container = by_place.get(location)
+        if container is None or not is_sandbox(Path(container.sandbox)):
             continue
-        interface = await attach(*place)
+        interface = await attach(*location)
         with suppress(NotFound):
             # The container may have ended meanwhile.
-            own: list[Interface] = [IPv4Interface(found.address)]
-            if found.address6:
-                own.append(IPv6Interface(found.address6))
-            await asyncio.to_thread(_plug_in, host, Path(found.sandbox), interface, own, other_subnets(found))
-            log.warning("restored a container's interface", address=found.address)
+            addresses: list[Interface] = [IPv4Interface(container.address)]
+            if container.address6:
+                addresses.append(IPv6Interface(container.address6))
+            await asyncio.to_thread(
+                _plug_in, host, Path(container.sandbox), interface, addresses, other_subnets(container)
+            )
+            log.warning("restored a container's interface", address=container.address)
             restored += 1
     return restored
 

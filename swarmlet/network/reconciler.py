@@ -126,7 +126,7 @@ class Reconciler:
         self._repairing = asyncio.Lock()
         self._needs_full_check = False
         self._specs: Sequence[OverlaySpec] = ()
-        self.place: IngressNetwork | None = None
+        self.ingress_attachment: IngressNetwork | None = None
         """This node's own attachment to the ingress network."""
         self._created: set[str] = set()
         """Ids of the wanted networks whose overlays are in the kernel, unless it has refused them."""
@@ -251,7 +251,9 @@ class Reconciler:
         """Takes everything out of the kernel."""
         async with self._repairing, self._peer_stage.lock, self._port_stage.lock, self._caller_stage.lock:
             await self.close()
-            self.table = self.in_overlays = self._desired = self._sandboxes.intended = self.place = None
+            self.table = self.in_overlays = self._desired = self._sandboxes.intended = (
+                self.ingress_attachment
+            ) = None
             for stage in self._stages:
                 stage.table = stage.resets.table = None
                 stage.failures = []
@@ -274,11 +276,11 @@ class Reconciler:
             with self._collecting(failures):
                 # First, so that a new node's responses pass as soon as requests are sent to it.
                 await self._admit_nodes(table)
-            place = own_attachment(table, self._node_id)
+            attachment = own_attachment(table, self._node_id)
             # The ports of an older table would plug the node in at its former address again.
-            async with nullcontext() if place == self.place else self._port_stage.lock:
+            async with nullcontext() if attachment == self.ingress_attachment else self._port_stage.lock:
                 with self._collecting(failures):
-                    await self._update_overlays(table, place)
+                    await self._update_overlays(table, attachment)
                 self.in_overlays, self._desired = table, desired
 
     async def _update_ports(self) -> None:
@@ -336,13 +338,13 @@ class Reconciler:
             senders = await in_thread(Senders.of, table.nodes.values(), only_nodes=table.overlay_filter)
             await self._overlays.admit(senders)
 
-    async def _update_overlays(self, table: EndpointTable, place: IngressNetwork | None) -> None:
+    async def _update_overlays(self, table: EndpointTable, attachment: IngressNetwork | None) -> None:
         """Updates the overlays that carry traffic, and leaves the others to the background."""
-        former, self.place = self.place, place
-        wanted = {spec.network_id for spec in self._specs}
-        is_same = wanted == self._created and not self._changing_overlays.locked()
+        previous_attachment, self.ingress_attachment = self.ingress_attachment, attachment
+        network_ids = {spec.network_id for spec in self._specs}
+        is_same = network_ids == self._created and not self._changing_overlays.locked()
         # Containers that join a network that is removed now have to wait until it exists again.
-        self._created &= wanted
+        self._created &= network_ids
         joined = {endpoint.network_id for endpoint in self._attachments.all() if endpoint.sandbox}
         in_use = {table.ingress_id, *self._created, *joined}
         specs, keys = self._current_specs(), self._keys
@@ -353,13 +355,13 @@ class Reconciler:
                 self._are_overlays_due = True
                 self._background.spawn(self._create_and_remove_overlays())
         finally:
-            if former is not None and former != self.place:
-                await self._release(former)
+            if previous_attachment is not None and previous_attachment != self.ingress_attachment:
+                await self._release(previous_attachment)
 
-    async def _release(self, place: IngressNetwork) -> None:
+    async def _release(self, attachment: IngressNetwork) -> None:
         """Removes the overlay's port for a former address of this node, unless a container has it now."""
-        if place.address.ip not in self._attachments.addresses().get(place.network_id, ()):
-            await self._overlays.detach(place.network_id, mac_of(place.address.ip))
+        if attachment.address.ip not in self._attachments.addresses().get(attachment.network_id, ()):
+            await self._overlays.detach(attachment.network_id, mac_of(attachment.address.ip))
 
     async def _create_and_remove_overlays(self) -> None:
         failures: _Failures = []
@@ -414,8 +416,10 @@ class Reconciler:
     def _current_specs(self) -> list[OverlaySpec]:
         """Returns the newest table's overlays, with what is attached to them now."""
         attached = self._attachments.addresses()
-        if self.place is not None:
-            attached.setdefault(self.place.network_id, set()).add(self.place.address.ip)
+        if self.ingress_attachment is not None:
+            attached.setdefault(self.ingress_attachment.network_id, set()).add(
+                self.ingress_attachment.address.ip
+            )
         return [
             replace(spec, attachments=frozenset(map(mac_of, attached.get(spec.network_id, ()))))
             for spec in self._specs
@@ -460,8 +464,10 @@ class Reconciler:
             for endpoint in self._attachments.all()
             if endpoint.sandbox
         ]
-        if self.table is not None and (place := own_attachment(self.table, self._node_id)) is not None:
-            interfaces.append((Names.of(self._node_id).namespace, place.network_id, place.address.ip, 0))
+        if self.table is not None and (attachment := own_attachment(self.table, self._node_id)) is not None:
+            interfaces.append(
+                (Names.of(self._node_id).namespace, attachment.network_id, attachment.address.ip, 0)
+            )
         desired: dict[Path, dict[str, int]] = {}
         for sandbox, network_id, address, mtu_min in interfaces:
             if network_id in mtus and is_sandbox(sandbox):

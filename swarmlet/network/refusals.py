@@ -45,13 +45,13 @@ class Refusals:
 
     def read(self) -> set[tuple[str, int]]:
         """Returns the addresses and ports that have refused a connection since the last call."""
-        found = set()
+        destinations = set()
         with suppress(BlockingIOError):
             for _ in range(_READS_MAX):
                 packet, (host, _) = self._socket.recvfrom(_HEADERS_BYTES_MAX)
                 header_bytes = 4 * (packet[0] & 0xF)
-                found.add((host, int.from_bytes(packet[header_bytes : header_bytes + 2])))
-        return found
+                destinations.add((host, int.from_bytes(packet[header_bytes : header_bytes + 2])))
+        return destinations
 
     def close(self) -> None:
         self._socket.close()

@@ -155,8 +155,8 @@ class Sandbox:
         self.watch = NamespaceWatch(self.path, IPVS_SCOPE if has_ipvs else Scope())
         self._namespace = namespace
 
-    async def watch_interfaces(self, made: Callable[[], object]) -> None:
-        """Calls `made` when the container first creates a network interface of its own.
+    async def watch_interfaces(self, on_created: Callable[[], object]) -> None:
+        """Calls `on_created` when the container first creates a network interface of its own.
 
         Does nothing unless the balancer is IPVS, which then needs a sync.
         """
@@ -167,7 +167,7 @@ class Sandbox:
         with suppress(OSError):
             self._interfaces = await namespace.run(InterfaceWatch)
             if self._namespace is namespace:
-                self._interfaces.start(made)
+                self._interfaces.start(on_created)
             else:
                 self._interfaces.close()
 
@@ -309,7 +309,11 @@ class Sandbox:
         Cluster networks have no routers, and the managers assign the addresses. An advertisement (RFC 4861)
         could only add a route or an address that leads elsewhere. Failures are ignored.
         """
-        macs = {mac_of(own) for network_id, own in dict(self.callers).items() if network_id in self.callers6}
+        macs = {
+            mac_of(address)
+            for network_id, address in dict(self.callers).items()
+            if network_id in self.callers6
+        }
         if not macs:
             return
         with suppress(OSError):

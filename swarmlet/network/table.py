@@ -129,19 +129,19 @@ class ServiceReader(Generic[T]):
 
     def __init__(self, read_one: Callable[[pb.ServiceEndpoints], T]) -> None:
         self._read_one = read_one
-        self._known: dict[str, tuple[pb.ServiceEndpoints, T]] = {}
+        self._cache: dict[str, tuple[pb.ServiceEndpoints, T]] = {}
 
     def read(self, services: Iterable[pb.ServiceEndpoints]) -> list[T]:
         """Returns the result of `read_one` for each service, cached for those that have not changed."""
-        before, self._known = self._known, {}
-        found = []
+        before, self._cache = self._cache, {}
+        results = []
         for service in services:
-            known = before.get(service.service_id)
-            if known is None or known[0] is not service:
-                known = service, self._read_one(service)
-            self._known[service.service_id] = known
-            found.append(known[1])
-        return found
+            cached_entry = before.get(service.service_id)
+            if cached_entry is None or cached_entry[0] is not service:
+                cached_entry = service, self._read_one(service)
+            self._cache[service.service_id] = cached_entry
+            results.append(cached_entry[1])
+        return results
 
 
 class ServiceProxy(Protocol):

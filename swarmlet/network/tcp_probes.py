@@ -50,9 +50,9 @@ class TcpProbes:
         suspects = await _pinged(source, targets, self._failures.keys() & targets.keys())
         counts = {node_id: CONNECTIONS if node_id in suspects else 1 for node_id in targets}
         failed = await _pinged(source, targets, await _without_tcp(source, targets, counts))
-        kept = sorted(failed, key=lambda node_id: (node_id not in suspects, node_id))[:NODES_MAX]
+        tracked_node_ids = sorted(failed, key=lambda node_id: (node_id not in suspects, node_id))[:NODES_MAX]
         self._failures = {
-            node_id: self._failures[node_id] + 1 if node_id in suspects else 1 for node_id in kept
+            node_id: self._failures[node_id] + 1 if node_id in suspects else 1 for node_id in tracked_node_ids
         }
 
     def _next_targets(self, table: EndpointTable) -> dict[str, IPv4Address]:

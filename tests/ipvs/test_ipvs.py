@@ -19,7 +19,7 @@ from swarmlet.network.netlink.ipvs import (
     MASQUERADE,
     Command,
     IpvsSocket,
-    Listed,
+    KernelService,
     Service,
     idle_tcp_seconds,
 )
@@ -45,7 +45,7 @@ def iptables(*words: str) -> None:
     subprocess.run(["iptables", *words], check=True, capture_output=True)
 
 
-def listed(bench: Bench) -> dict[Service, Listed]:
+def listed(bench: Bench) -> dict[Service, KernelService]:
     return bench.caller.run(ipvs_netlink.services)
 
 
@@ -76,9 +76,9 @@ class TestIpvs(BalancerConformance):
 
         bench.sync(bench.service("two", draining=("one",)))
 
-        assert listed(bench) == {MARK: Listed("rr", {ONE: (MASQUERADE, 0), TWO: (MASQUERADE, 1)})}
+        assert listed(bench) == {MARK: KernelService("rr", {ONE: (MASQUERADE, 0), TWO: (MASQUERADE, 1)})}
         bench.sync(bench.service("two"))
-        assert listed(bench) == {MARK: Listed("rr", {TWO: (MASQUERADE, 1)})}
+        assert listed(bench) == {MARK: KernelService("rr", {TWO: (MASQUERADE, 1)})}
 
     def test_a_removed_balancer_leaves_nothing_in_the_kernel(self, bench: Bench) -> None:
         bench.sync(bench.service("one"), bench.service(vip=OTHER_VIP))
@@ -99,7 +99,7 @@ class TestIpvs(BalancerConformance):
 
         bench.sync(bench.service("two"))
 
-        assert listed(bench) == {MARK: Listed("rr", {TWO: (MASQUERADE, 1)})}
+        assert listed(bench) == {MARK: KernelService("rr", {TWO: (MASQUERADE, 1)})}
         rules = bench.caller.run(lambda: subprocess.check_output(["iptables-save"], text=True))
         assert rules.count(f"-j {CHAIN}") == 3
         assert bench.caller.run(IpSet(CHAIN, ADDRESSES).present) == {IPv4Address(VIP): MARK}

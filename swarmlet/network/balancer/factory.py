@@ -43,8 +43,8 @@ class Choice(NamedTuple):
     balances_ipv6: bool
 
 
-def choose_balancer(wanted: str = AUTO, *, counts_traffic: bool = False) -> Choice:
-    """Returns the `wanted` balancer; by default IPVS if kernel and programs support it, else nftables.
+def choose_balancer(balancer_name: str = AUTO, *, counts_traffic: bool = False) -> Choice:
+    """Returns the `balancer_name` balancer; by default IPVS if kernel and programs support it, else nftables.
 
     nftables balances IPv6 in both cases. Blocking. Raises FailedPrecondition when the host has no such one.
     """
@@ -68,11 +68,11 @@ def choose_balancer(wanted: str = AUTO, *, counts_traffic: bool = False) -> Choi
         """Creates an nftables balancer, or an IPVS one if the namespace has its rules already."""
         return ipvs() if has_ipvs_rules() else nftables()
 
-    if wanted != "nftables":
+    if balancer_name != "nftables":
         try:
             return Choice(_try_ipvs().name, ipvs_first, not why_not)
         except (FailedPrecondition, OSError) as error:
-            if wanted != AUTO:
+            if balancer_name != AUTO:
                 raise
             log.info("IPVS cannot balance on this node", reason=str(error))
     return Choice(NftablesBalancer().name, nftables_first, not why_not)

@@ -38,14 +38,14 @@ log = structlog.get_logger(__name__)
 class WithForwarded:
     """Implements `network.virtual_services.Balancer` for IPv4. `own` balances the container's own packets."""
 
-    def __init__(self, own: Balancer) -> None:
-        self.name = own.name
-        self._own = own
+    def __init__(self, local_balancer: Balancer) -> None:
+        self.name = local_balancer.name
+        self._local_balancer = local_balancer
         self._forwarded: NftablesOfFamily | None = None
         self._is_refused = False
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
-        repaired = self._own.sync(services, verify=verify)
+        repaired = self._local_balancer.sync(services, verify=verify)
         if self._forwarded is not None:
             return repaired + self._forwarded.sync(services, verify=verify)
         if services and not self._is_refused and _is_router():
@@ -53,15 +53,15 @@ class WithForwarded:
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:
-        return self._own.traffic()
+        return self._local_balancer.traffic()
 
     def remove(self) -> None:
-        self._own.remove()
+        self._local_balancer.remove()
         if self._forwarded is not None:
             self._forwarded.remove()
 
     def close(self) -> None:
-        self._own.close()
+        self._local_balancer.close()
         if self._forwarded is not None:
             self._forwarded.close()
 
@@ -88,9 +88,9 @@ class InterfaceWatch:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
         self._socket.bind((0, RTMGRP_LINK))
 
-    def start(self, made: Callable[[], object]) -> None:
-        """Starts watching, and calls `made` once, when the container creates an interface of its own."""
-        asyncio.get_running_loop().add_reader(self._socket, self._read, made)
+    def start(self, on_created: Callable[[], object]) -> None:
+        """Starts watching, and calls `on_created` once, when the container creates its own interface."""
+        asyncio.get_running_loop().add_reader(self._socket, self._read, on_created)
 
     def close(self) -> None:
         """Stops watching. Idempotent."""
@@ -98,13 +98,13 @@ class InterfaceWatch:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
 
-    def _read(self, made: Callable[[], object]) -> None:
-        """Reads one link event. If the interface is the container's own, closes and calls `made`."""
+    def _read(self, on_created: Callable[[], object]) -> None:
+        """Reads one link event. If the interface is the container's own, closes and calls `on_created`."""
         with suppress(OSError):
             name = attributes(self._socket.recv(1 << 14), _LINK_HEADERS_BYTES).get(_IFLA_IFNAME, b"lo")
             if not _USUAL_INTERFACES.fullmatch(name.rstrip(b"\0").decode(errors="replace")):
                 self.close()
-                made()
+                on_created()
 
 
 def _is_router() -> bool:

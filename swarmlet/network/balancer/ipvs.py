@@ -36,7 +36,7 @@ from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.ipset import ADDRESSES, IpSet
-from swarmlet.network.netlink.ipvs import MASQUERADE, SCHEDULER, IpvsSocket, Listed, changes_of
+from swarmlet.network.netlink.ipvs import MASQUERADE, SCHEDULER, IpvsSocket, KernelService, changes_of
 from swarmlet.network.netlink.rtnetlink import RouteSocket, decode, encode
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, BalancerFailed, VirtualService, changed_keys
@@ -64,7 +64,7 @@ _PROTOCOL = 83
 
 log = structlog.get_logger(__name__)
 
-Kernel = Mapping[int, Listed]
+Kernel = Mapping[int, KernelService]
 
 
 class IpvsBalancer:
@@ -85,16 +85,16 @@ class IpvsBalancer:
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
         desired = {service.key: service for service in services}
-        known = self._services or {}
+        written_services = self._services or {}
         repaired = 0
         if verify and self._services is not None:
-            repaired = len(self._drifted(known))
+            repaired = len(self._drifted(written_services))
             if repaired:
                 log.warning("repairing service addresses", balancer=self.name, services=repaired)
         if self._services is None or repaired:
             self._write_all(desired)
         else:
-            self._write_difference(known, desired)
+            self._write_difference(written_services, desired)
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:
@@ -102,14 +102,16 @@ class IpvsBalancer:
             return {IPv4Address(mark): counted for mark, counted in ipvs.mark_traffic().items()}
 
     def remove(self) -> None:
-        known = self._services or {}
+        written_services = self._services or {}
         self._services = None
-        left = self._marks.present() or {}
+        leftover_marks = self._marks.present() or {}
         self._iptables.remove(_RULES)
         self._marks.remove()
         _write_routes({})
         with IpvsSocket() as ipvs:
-            ipvs.run(ipvs_netlink.delete_service(mark) for mark in _own_services(known, left))
+            ipvs.run(
+                ipvs_netlink.delete_service(mark) for mark in _own_services(written_services, leftover_marks)
+            )
 
     def close(self) -> None:
         """Does nothing, since no socket stays open between calls."""
@@ -130,13 +132,13 @@ class IpvsBalancer:
         self._services = dict(desired)
 
     def _write_difference(
-        self, known: Mapping[int, VirtualService], desired: Mapping[int, VirtualService]
+        self, written_services: Mapping[int, VirtualService], desired: Mapping[int, VirtualService]
     ) -> None:
         """Writes only the services that have changed, or everything if that fails."""
-        different = changed_keys(known, desired)
+        different = changed_keys(written_services, desired)
         if not different:
             return
-        before = {vip: known[vip] for vip in different if vip in known}
+        before = {vip: written_services[vip] for vip in different if vip in written_services}
         after = {vip: desired[vip] for vip in different if vip in desired}
         try:
             if any(_route_source(before.get(vip)) != _route_source(after.get(vip)) for vip in different):
@@ -162,26 +164,28 @@ class IpvsBalancer:
             self._marks.change(marked.keys() - marks.keys(), new_marks)
             ipvs.run(ipvs_netlink.delete_service(mark) for mark in before.keys() - after.keys())
         gone: dict[Address, set[Address]] = {}
-        for mark, listed in before.items():
-            left = listed.backends.keys() - after.get(mark, Listed()).backends.keys()
-            if left:
-                gone[IPv4Address(mark)] = {address for address, _ in left}
+        for mark, kernel_service in before.items():
+            removed_backends = (
+                kernel_service.backends.keys() - after.get(mark, KernelService()).backends.keys()
+            )
+            if removed_backends:
+                gone[IPv4Address(mark)] = {address for address, _ in removed_backends}
         conntrack.forget(self._called.select(gone))
 
-    def _drifted(self, known: Mapping[int, VirtualService]) -> set[Address]:
+    def _drifted(self, written_services: Mapping[int, VirtualService]) -> set[Address]:
         """The services that are not in the kernel as they were written."""
         with IpvsSocket() as ipvs:
             settled = ipvs.has_expected_settings()
         if not settled or self._iptables.differing():
-            return set(map(IPv4Address, known)) or {IPv4Address(0)}
+            return set(map(IPv4Address, written_services)) or {IPv4Address(0)}
         named = set()
-        for desired, found in (
-            (_firewall_marks(known), self._marks.present() or {}),
-            (_local_routes(known), present_routes()),
+        for desired, actual in (
+            (_firewall_marks(written_services), self._marks.present() or {}),
+            (_local_routes(written_services), present_routes()),
         ):
-            named |= {vip for vip in desired.keys() | found.keys() if desired.get(vip) != found.get(vip)}
-        expected, listed = _expected(known), ipvs_netlink.services()
-        return named | {IPv4Address(mark) for mark in expected if listed.get(mark) != expected[mark]}
+            named |= {vip for vip in desired.keys() | actual.keys() if desired.get(vip) != actual.get(vip)}
+        expected, kernel_services = _expected(written_services), ipvs_netlink.services()
+        return named | {IPv4Address(mark) for mark in expected if kernel_services.get(mark) != expected[mark]}
 
 
 def has_ipvs_rules() -> bool:
@@ -195,14 +199,14 @@ def has_ipvs_rules() -> bool:
 def _own_services(*vips: Collection[Address | int]) -> Kernel:
     """The services that the kernel has for these virtual IPs."""
     marks = {int(vip) for group in vips for vip in group}
-    found = ipvs_netlink.services()
-    return {mark: found[mark] for mark in marks if mark in found}
+    kernel_services = ipvs_netlink.services()
+    return {mark: kernel_services[mark] for mark in marks if mark in kernel_services}
 
 
-def _expected(services: Mapping[int, VirtualService]) -> dict[int, Listed]:
+def _expected(services: Mapping[int, VirtualService]) -> dict[int, KernelService]:
     """What the kernel should have for these services, by mark."""
     return {
-        int(service.address): Listed(
+        int(service.address): KernelService(
             SCHEDULER,
             {(IPv4Address(int(backend)), 0): (MASQUERADE, 0) for backend in service.draining}
             | {(IPv4Address(int(backend)), 0): (MASQUERADE, 1) for backend in service.active},
@@ -231,8 +235,8 @@ def _route_source(service: VirtualService | None) -> Address | None:
 def present_routes() -> dict[Address, Address]:
     """Maps each virtual IP that has a route to its source address."""
     with RouteSocket() as kernel:
-        listed = kernel.dump(RTM_GETROUTE, encode(rtmsg, family=AF_INET))
-    routes = (decode(rtmsg, data) for data in listed if tuple(data[4:6]) == (_TABLE_LOCAL, _PROTOCOL))
+        payloads = kernel.dump(RTM_GETROUTE, encode(rtmsg, family=AF_INET))
+    routes = (decode(rtmsg, data) for data in payloads if tuple(data[4:6]) == (_TABLE_LOCAL, _PROTOCOL))
     return {
         IPv4Address(route.get_attr("RTA_DST")): IPv4Address(route.get_attr("RTA_PREFSRC") or 0)
         for route in routes

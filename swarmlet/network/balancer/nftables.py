@@ -108,26 +108,34 @@ class NftablesOfFamily:
         )
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
-        known, takes_over = self._services, False
+        written_services, takes_over = self._services, False
         served: dict[Address, set[Address]] = {}
-        if known is None:
+        if written_services is None:
             # A predecessor may have left a table.
-            left = self._table.present()
-            known, served, self._is_made = {}, _backends_in(left or ()), left is not None
+            leftover_elements = self._table.present()
+            written_services, served, self._is_made = (
+                {},
+                _backends_in(leftover_elements or ()),
+                leftover_elements is not None,
+            )
             takes_over = self._is_made
         if not services and not self._is_made:
             self._services = {}
             return 0
         desired = {service.key: service for service in services}
-        different = changed_keys(known, desired)
+        different = changed_keys(written_services, desired)
         balanced = self._chains.assign(desired)
         repaired = self._table.write(self._base + self._chains.commands, balanced, verify=verify)
         self._is_made = True
-        served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
+        served |= {
+            written_services[vip].address: set(written_services[vip].active)
+            for vip in different
+            if vip in written_services
+        }
         now = {desired[vip].address: desired[vip].active for vip in different if vip in desired}
         inactive = {vip: gone for vip, backends in served.items() if (gone := backends - {*now.get(vip, ())})}
         # A flow that began while its virtual IP had no rules leads to that address itself.
-        for vip in desired if repaired else desired.keys() - known.keys():
+        for vip in desired if repaired else desired.keys() - written_services.keys():
             inactive.setdefault(desired[vip].address, set()).add(desired[vip].address)
         conntrack.forget(self._called.select(inactive))
         # Which backends were draining under a predecessor is not in the kernel.
@@ -135,7 +143,13 @@ class NftablesOfFamily:
             desired[vip]
             for vip in different
             if vip in desired
-            and (takes_over or (vip in known and _all_backends(known[vip]) - _all_backends(desired[vip])))
+            and (
+                takes_over
+                or (
+                    vip in written_services
+                    and _all_backends(written_services[vip]) - _all_backends(desired[vip])
+                )
+            )
         ]
         conntrack.reset(self._called.select({service.address: _all_backends(service) for service in shrunk}))
         # Last, so that a sync after a failure deletes the same flows.
@@ -183,24 +197,24 @@ def _chain_commands(family: Family, name: str, chain: Chain) -> str:
 
 def _elements(services: Iterable[tuple[VirtualService, Chain]]) -> Elements:
     """Returns the map and set elements that implement the services."""
-    found: dict[ElementKey, tuple[Word, ...]] = {}
+    elements: dict[ElementKey, tuple[Word, ...]] = {}
     for service, chain in services:
         vip = address(service.address)
-        found[ElementKey("pings", (vip,))] = (address(service.caller),)
+        elements[ElementKey("pings", (vip,))] = (address(service.caller),)
         if not chain.size:
-            found[ElementKey("unserved", (vip,))] = ()
+            elements[ElementKey("unserved", (vip,))] = ()
             continue
-        found[ElementKey("services", (vip,))] = (goto(chain.name),)
+        elements[ElementKey("services", (vip,))] = (goto(chain.name),)
         backends = f"backends_{chain.size}"
         for index, backend in enumerate(service.active):
-            found[ElementKey(backends, (vip, number(index)))] = (address(backend),)
-    return found
+            elements[ElementKey(backends, (vip, number(index)))] = (address(backend),)
+    return elements
 
 
-def _backends_in(listed: Iterable[tuple[str, str, str]]) -> dict[Address, set[Address]]:
+def _backends_in(elements: Iterable[tuple[str, str, str]]) -> dict[Address, set[Address]]:
     """The backends that the kernel has for each virtual IP."""
-    found: dict[Address, set[Address]] = defaultdict(set)
-    for name, key, backend in listed:
+    backends_by_vip: dict[Address, set[Address]] = defaultdict(set)
+    for name, key, backend in elements:
         if is_chained_map(name):
-            found[ip_address(key.partition(" ")[0])].add(ip_address(backend))
-    return found
+            backends_by_vip[ip_address(key.partition(" ")[0])].add(ip_address(backend))
+    return backends_by_vip

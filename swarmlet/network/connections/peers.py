@@ -30,29 +30,29 @@ class Peers:
 
 def changed_peers(before: EndpointTable, after: EndpointTable, node_id: str) -> Mapping[str, Peers]:
     """Returns, by network id, the peers that have ended, been lost or come back between two tables."""
-    found: dict[str, Peers] = defaultdict(Peers)
-    for network_id, address in _packed(_ended(before, after)):
-        found[network_id].lost_servers.add(address)
-        found[network_id].lost_callers.add(address)
+    peers_by_network: dict[str, Peers] = defaultdict(Peers)
+    for network_id, address in _packed(_ended_addresses(before, after)):
+        peers_by_network[network_id].lost_servers.add(address)
+        peers_by_network[network_id].lost_callers.add(address)
     old, new = before.verdicts, after.verdicts
     if old == new:
-        return found
+        return peers_by_network
     servers, callers = new.lost_servers - old.lost_servers, new.lost_callers - old.lost_callers
     returned = {peer_id for peer_id, count in new.returns.items() if count != old.returns.get(peer_id)}
     if not (servers or callers or returned):
-        return found
+        return peers_by_network
     for owner_id, its_node_id, network_addresses in _members(after):
         is_back = its_node_id != node_id and not returned.isdisjoint((its_node_id, node_id))
         if not (is_back or owner_id in servers or owner_id in callers):
             continue
         for network_id, address in _packed(network_addresses):
             if owner_id in servers:
-                found[network_id].lost_servers.add(address)
+                peers_by_network[network_id].lost_servers.add(address)
             if owner_id in callers:
-                found[network_id].lost_callers.add(address)
+                peers_by_network[network_id].lost_callers.add(address)
             if is_back:
-                found[network_id].returned.add(address)
-    return found
+                peers_by_network[network_id].returned.add(address)
+    return peers_by_network
 
 
 def on_networks(peers: Mapping[str, Peers], network_ids: Iterable[str]) -> Peers:
@@ -65,7 +65,7 @@ def on_networks(peers: Mapping[str, Peers], network_ids: Iterable[str]) -> Peers
     return merged
 
 
-def _ended(before: EndpointTable, after: EndpointTable) -> Iterator[_NetworkAddress]:
+def _ended_addresses(before: EndpointTable, after: EndpointTable) -> Iterator[_NetworkAddress]:
     """Yields the addresses of the tasks and nodes that have left the table, even if they are reused."""
     now = {service.service_id: service for service in after.services}
     for service in before.services:

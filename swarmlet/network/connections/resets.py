@@ -49,7 +49,7 @@ class Holder(NamedTuple):
 
 
 @dataclass
-class Found:
+class ConnectionGroup:
     """The connections of one namespace with some peers."""
 
     holder: Holder
@@ -71,10 +71,10 @@ class Resets:
         """The last table whose losses have been looked for."""
         self._node_id = node_id
         self._repeats = TaskSet()
-        self._abandoned: deque[Found] = deque(maxlen=REMEMBERED_LOSSES_MAX)
+        self._abandoned: deque[ConnectionGroup] = deque(maxlen=REMEMBERED_LOSSES_MAX)
         """Clients of silent tasks. Conntrack has forgotten them, and their tickles may not have arrived."""
 
-    async def find(self, table: EndpointTable, holders: Sequence[Holder]) -> list[Found]:
+    async def find(self, table: EndpointTable, holders: Sequence[Holder]) -> list[ConnectionGroup]:
         """Returns the connections whose peers have ended, been lost or returned since the last table."""
         before, self.table = self.table, table
         if before is None or before is table:
@@ -82,33 +82,33 @@ class Resets:
         changed: Mapping[str, Peers] = await in_thread(changed_peers, before, table, self._node_id)
         if not changed:
             return []
-        found = [Found(holder, on_networks(changed, holder.network_ids)) for holder in holders]
-        await _run_in_namespaces(_find, [group for group in found if group.peers.addresses])
+        groups = [ConnectionGroup(holder, on_networks(changed, holder.network_ids)) for holder in holders]
+        await _run_in_namespaces(_find, [group for group in groups if group.peers.addresses])
         again = self._take_returned(changed)
         if table.verdicts.lost_servers - before.verdicts.lost_servers:
             self._abandoned.extend(
-                Found(group.holder, group.peers, forwarded=group.forwarded)
-                for group in found
+                ConnectionGroup(group.holder, group.peers, forwarded=group.forwarded)
+                for group in groups
                 if group.forwarded
             )
-        return [group for group in (*found, *again) if group.lost or group.forwarded or group.doubtful]
+        return [group for group in (*groups, *again) if group.lost or group.forwarded or group.doubtful]
 
-    async def end(self, found: Sequence[Found]) -> None:
+    async def end(self, groups: Sequence[ConnectionGroup]) -> None:
         """Resets or tickles the connections from `find`. Call it once the balancers have the same table."""
-        await _run_in_namespaces(_end, found)
-        if found:
+        await _run_in_namespaces(_end, groups)
+        if groups:
             log.info(
                 "reset or checked connections whose other end has been silent, or has ended",
-                reset=sum(len(group.lost) for group in found),
-                checked=sum(len(group.forwarded) + len(group.doubtful) for group in found),
+                reset=sum(len(group.lost) for group in groups),
+                checked=sum(len(group.forwarded) + len(group.doubtful) for group in groups),
             )
-        if tickled := [group for group in found if group.forwarded or group.doubtful]:
+        if tickled := [group for group in groups if group.forwarded or group.doubtful]:
             self._repeats.spawn(self._repeat_tickles(tickled))
 
     async def close(self) -> None:
         await self._repeats.cancel()
 
-    def _take_returned(self, changed: Mapping[str, Peers]) -> list[Found]:
+    def _take_returned(self, changed: Mapping[str, Peers]) -> list[ConnectionGroup]:
         """Removes and returns the remembered client connections whose lost server is reachable again."""
         taken = []
         for group in list(self._abandoned):
@@ -117,16 +117,18 @@ class Resets:
                 taken.append(group)
         return taken
 
-    async def _repeat_tickles(self, found: Sequence[Found]) -> None:
+    async def _repeat_tickles(self, groups: Sequence[ConnectionGroup]) -> None:
         for seconds in REPEAT_SECONDS:
             await asyncio.sleep(seconds)
-            await _run_in_namespaces(_tickle_again, found)
+            await _run_in_namespaces(_tickle_again, groups)
 
 
-async def _run_in_namespaces(step: Callable[[Found], None], found: Sequence[Found]) -> None:
+async def _run_in_namespaces(
+    step: Callable[[ConnectionGroup], None], groups: Sequence[ConnectionGroup]
+) -> None:
     """Runs `step` on each group of connections, in the group's namespace. Only logs an OSError."""
 
-    async def run(group: Found) -> None:
+    async def run(group: ConnectionGroup) -> None:
         try:
             await group.holder.run(partial(step, group))
         except NotFound:
@@ -135,19 +137,19 @@ async def _run_in_namespaces(step: Callable[[Found], None], found: Sequence[Foun
         except OSError as error:
             log.warning("cannot reset connections whose other end is gone", error=str(error), may_repeat=True)
 
-    await asyncio.gather(*map(limited(run), found))
+    await asyncio.gather(*map(limited(run), groups))
 
 
 # `_find`, `_end` and `_tickle_again` run in the namespace's thread.
 
 
-def _find(found: Found) -> None:
-    """Fills `found` with the namespace's lost, forwarded and doubtful connections to its peers."""
-    peers = found.peers
+def _find(group: ConnectionGroup) -> None:
+    """Fills `group` with the namespace's lost, forwarded and doubtful connections to its peers."""
+    peers = group.peers
     in_question = peers.lost_servers | peers.returned
-    sockets = (found.holder.sockets or waiting_sockets)()
+    sockets = (group.holder.sockets or waiting_sockets)()
     # Reading conntrack walks the flows of all namespaces, which takes up to 10 ms.
-    if not sockets and not (in_question and found.holder.forwards()):
+    if not sockets and not (in_question and group.holder.forwards()):
         return
     connections = conntrack.connections_with(peers.addresses)
     # A caller sees a virtual IP. A server that sees its client's own address has the node in the mark.
@@ -158,30 +160,30 @@ def _find(found: Found) -> None:
         if peer in (peers.lost_callers if sock.is_server else peers.lost_servers):
             # An attempt at a virtual IP goes to another task when it is repeated.
             if not sock.is_connecting or peer == sock.ends.peer:
-                found.lost.append(sock)
+                group.lost.append(sock)
         elif peer in peers.returned and not sock.is_connecting:
-            found.doubtful.append(sock.ends)
-    own = {sock.ends for sock in sockets}
-    found.forwarded = [
+            group.doubtful.append(sock.ends)
+    local_ends = {sock.ends for sock in sockets}
+    group.forwarded = [
         flow.at_client
         for flow in connections
-        if flow.is_established and flow.at_server.own in in_question and flow.at_client not in own
+        if flow.is_established and flow.at_server.own in in_question and flow.at_client not in local_ends
     ]
 
 
-def _end(found: Found) -> None:
+def _end(group: ConnectionGroup) -> None:
     """Destroys the lost sockets, and tickles the forwarded and doubtful connections."""
-    if found.lost and not destroy(found.lost):
+    if group.lost and not destroy(group.lost):
         _warn_once_cannot_destroy_sockets()
-        found.doubtful += [sock.ends for sock in found.lost]
-    tickle_clients(found.forwarded)
-    tickle_sockets(found.doubtful)
+        group.doubtful += [sock.ends for sock in group.lost]
+    tickle_clients(group.forwarded)
+    tickle_sockets(group.doubtful)
 
 
-def _tickle_again(found: Found) -> None:
-    tickle_clients(found.forwarded)
-    if found.doubtful:
-        tickle_sockets({sock.ends for sock in waiting_sockets()}.intersection(found.doubtful))
+def _tickle_again(group: ConnectionGroup) -> None:
+    tickle_clients(group.forwarded)
+    if group.doubtful:
+        tickle_sockets({sock.ends for sock in waiting_sockets()}.intersection(group.doubtful))
 
 
 @cache

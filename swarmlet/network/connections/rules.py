@@ -96,7 +96,9 @@ def judge(
 
 def paths_of(encrypted: Mapping[str, bool], task: pb.TaskEndpoint) -> set[NodePath]:
     """Returns the paths over which requests from this node reach the task."""
-    kinds = {encrypted[place.network_id] for place in task.networks if place.network_id in encrypted}
+    kinds = {
+        encrypted[attachment.network_id] for attachment in task.networks if attachment.network_id in encrypted
+    }
     return {NodePath(task.node_id, kind) for kind in kinds or (False,)}
 
 

@@ -119,9 +119,9 @@ async def echo(
         start = (packet[0] & 0xF) * 4 if packet and address.version == 4 else 0
         if len(packet) < start + _ICMP_HEADER_BYTES + _TOKEN_BYTES:
             return None
-        kind, _, _, found, _ = _ICMP.unpack_from(packet, start)
+        kind, _, _, reply_identity, _ = _ICMP.unpack_from(packet, start)
         payload = packet[start + _ICMP_HEADER_BYTES :]
-        if kind != family.reply or found != identity or not payload.startswith(token):
+        if kind != family.reply or reply_identity != identity or not payload.startswith(token):
             return None
         return address, len(packet) - start + family.header_bytes
 
@@ -228,7 +228,7 @@ async def _exchange(
     waits_seconds: Sequence[float],
 ) -> ProbeResponses[K]:
     """Sends the packets of each key in turn, one before each wait, until one is answered."""
-    found = ProbeResponses[K]()
+    responses = ProbeResponses[K]()
     all_answered = asyncio.Event()
 
     def read_responses() -> None:
@@ -242,20 +242,20 @@ async def _exchange(
                 continue
             key = key_of(packet, sender[0])
             if key is not None and key in packets:
-                found.answered[key] = packet
-                found.refused.pop(key, None)
-                if len(found.answered) == len(packets):
+                responses.answered[key] = packet
+                responses.refused.pop(key, None)
+                if len(responses.answered) == len(packets):
                     all_answered.set()
 
     if not packets:
-        return found
+        return responses
     loop = asyncio.get_running_loop()
     loop.add_reader(sock, read_responses)
     try:
         for attempt, seconds in enumerate(waits_seconds):
             for key, requests in packets.items():
-                if key not in found.answered:
-                    _send(sock, key, *requests[attempt % len(requests)], found)
+                if key not in responses.answered:
+                    _send(sock, key, *requests[attempt % len(requests)], responses)
             try:
                 async with asyncio.timeout(seconds):
                     await all_answered.wait()
@@ -266,16 +266,16 @@ async def _exchange(
         read_responses()
     finally:
         loop.remove_reader(sock)
-    return found
+    return responses
 
 
 def _send(
-    sock: socket.socket, key: K, packet: bytes, address: tuple[str, int], found: ProbeResponses[K]
+    sock: socket.socket, key: K, packet: bytes, address: tuple[str, int], responses: ProbeResponses[K]
 ) -> None:
-    """Sends the packet, and records in `found` whether the local kernel refused it."""
+    """Sends the packet, and records in `responses` whether the local kernel refused it."""
     try:
         sock.sendto(packet, address)
     except OSError as error:
-        found.refused[key] = error.strerror or str(error)
+        responses.refused[key] = error.strerror or str(error)
     else:
-        found.refused.pop(key, None)
+        responses.refused.pop(key, None)

@@ -108,8 +108,8 @@ async def diagnose(
     desired = frozenset(examination.network_ids)
     report = pb.NetworkReport(underlay_mtu=(await asyncio.to_thread(_mtus, [address]))[address])
     report.underlay_interface = await asyncio.to_thread(_interface_name, address)
-    async with _ingress_probe_sources(node_id, table) as own:
-        probe_sources = [*containers, *own]
+    async with _ingress_probe_sources(node_id, table) as ingress_sources:
+        probe_sources = [*containers, *ingress_sources]
         attached: dict[str, set[IPv4Address]] = defaultdict(set)
         for source in probe_sources:
             for network_id, from_address in source.addresses.items():
@@ -150,13 +150,13 @@ async def _ingress_probe_sources(
     node_id: str, table: EndpointTable
 ) -> AsyncGenerator[list[ProbeSource], None]:
     """Yields the node's own attachment to the ingress network as a probe source, if it has one."""
-    place, path = own_attachment(table, node_id), Names.of(node_id).namespace
-    if place is None or not is_sandbox(path):
+    attachment, path = own_attachment(table, node_id), Names.of(node_id).namespace
+    if attachment is None or not is_sandbox(path):
         yield []
         return
     namespace = await asyncio.to_thread(Namespace, path)
     try:
-        yield [ProbeSource(namespace.run, {place.network_id: place.address.ip}, is_container=False)]
+        yield [ProbeSource(namespace.run, {attachment.network_id: attachment.address.ip}, is_container=False)]
     finally:
         await asyncio.to_thread(namespace.close)
 
@@ -170,11 +170,11 @@ def choose_pairs(
     Also returns how many pairs are left out. `targets`: network id -> node id -> addresses."""
     groups: list[list[Pair]] = []
     total = 0
-    for network_id, own in sources.items():
-        local = sorted(own)
+    for network_id, local_addresses in sources.items():
+        local = sorted(local_addresses)
         for node_id, remote in sorted(targets.get(network_id, {}).items()):
             size = len(local) * len(remote)
-            total += size - len(frozenset(own).intersection(remote))
+            total += size - len(frozenset(local_addresses).intersection(remote))
             chosen = rng.sample(range(size), min(size, PAIRS_MAX))
             combined = ((local[index // len(remote)], remote[index % len(remote)]) for index in chosen)
             groups.append(
@@ -195,10 +195,10 @@ def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, probe_sources: Sequenc
             ipv6_of[network_id, probe_source.addresses[network_id]] = address6
     for service in table.services:
         for endpoint in service.endpoints:
-            for place in endpoint.networks:
-                own = {(found := ip_interface(text).ip).version: found for text in place.addresses}
-                if len(own) > 1:
-                    ipv6_of[place.network_id, own[4]] = own[6]
+            for attachment in endpoint.networks:
+                ips_by_version = {(ip := ip_interface(text).ip).version: ip for text in attachment.addresses}
+                if len(ips_by_version) > 1:
+                    ipv6_of[attachment.network_id, ips_by_version[4]] = ips_by_version[6]
     return [
         Pair(network_id, ipv6_of[network_id, source], ipv6_of[network_id, target], node_id)
         for network_id, source, target, node_id in pairs
@@ -208,26 +208,26 @@ def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, probe_sources: Sequenc
 
 def _targets(table: EndpointTable) -> dict[str, dict[str, list[IPv4Address]]]:
     """Returns addresses to probe by network and node: serving tasks, and each node's own on ingress."""
-    found: dict[str, dict[str, list[IPv4Address]]] = defaultdict(lambda: defaultdict(list))
+    addresses_by_network: dict[str, dict[str, list[IPv4Address]]] = defaultdict(lambda: defaultdict(list))
     for service in table.services:
         for endpoint in service.endpoints:
             if endpoint.state not in SERVING or endpoint.absence:
                 continue
-            for place in endpoint.networks:
-                addresses = [IPv4Interface(text).ip for text in place.addresses if ":" not in text]
-                found[place.network_id][endpoint.node_id] += addresses[:1]
+            for attachment in endpoint.networks:
+                addresses = [IPv4Interface(text).ip for text in attachment.addresses if ":" not in text]
+                addresses_by_network[attachment.network_id][endpoint.node_id] += addresses[:1]
     ingress_id = table.ingress_id
     for node in table.nodes.values():
         if ingress_id and node.ingress_address:
-            found[ingress_id][node.node_id].append(IPv4Interface(node.ingress_address).ip)
-    return found
+            addresses_by_network[ingress_id][node.node_id].append(IPv4Interface(node.ingress_address).ip)
+    return addresses_by_network
 
 
 def _faults(
     faults: Drift, desired: Collection[str], attached: Mapping[str, Collection[IPv4Address]]
 ) -> list[pb.KernelFault]:
     """Converts the drift into faults for the report, for the node and the `desired` networks."""
-    found = []
+    kernel_faults = []
     for network_id, differences in faults.overlays.items():
         by_mac = {mac_of(address): address for address in attached.get(network_id, ())}
         for difference in differences if network_id in desired else ():
@@ -240,16 +240,23 @@ def _faults(
                     # A container that is just starting or ending.
                     continue
                 fault.address = str(by_mac[mac])
-            found.append(fault)
+            kernel_faults.append(fault)
     for callers, drift in faults.drift:
-        place = next(
-            ((network_id, str(own)) for network_id, own in callers.items() if network_id in desired), ("", "")
+        location = next(
+            (
+                (network_id, str(local_address))
+                for network_id, local_address in callers.items()
+                if network_id in desired
+            ),
+            ("", ""),
         )
         for kind, count in drift.items():
-            if count and (not callers or place[0]):
+            if count and (not callers or location[0]):
                 text = _DRIFT_MESSAGES.get(kind, kind + ": {}").format(count)
-                found.append(pb.KernelFault(network_id=place[0], address=place[1], kind=kind, text=text))
-    return found
+                kernel_faults.append(
+                    pb.KernelFault(network_id=location[0], address=location[1], kind=kind, text=text)
+                )
+    return kernel_faults
 
 
 async def _ping_pairs(
@@ -258,11 +265,11 @@ async def _ping_pairs(
     """Pings each pair's target from the namespace that has its source address, and returns the results."""
     pings = []
     for source in probe_sources:
-        for own in (source.addresses, source.addresses6):
-            own_pairs = [pair for pair in pairs if own.get(pair.network_id) == pair.source]
+        for local_addresses in (source.addresses, source.addresses6):
+            own_pairs = [pair for pair in pairs if local_addresses.get(pair.network_id) == pair.source]
             if own_pairs:
                 pings.append(_ping_from(source, own_pairs, rng))
-    return [probe for found in await asyncio.gather(*pings) for probe in found]
+    return [probe for source_probes in await asyncio.gather(*pings) for probe in source_probes]
 
 
 async def _ping_from(source: ProbeSource, pairs: Sequence[Pair], rng: random.Random) -> list[pb.NetworkProbe]:
@@ -289,10 +296,10 @@ async def _ping_from(source: ProbeSource, pairs: Sequence[Pair], rng: random.Ran
     return list(results.values())
 
 
-def _mtus(own: Iterable[Address]) -> dict[Address, int]:
+def _mtus(local_addresses: Iterable[Address]) -> dict[Address, int]:
     """How large packets from these addresses of the thread's namespace may be; 0: not known."""
     with RouteSocket() as kernel:
-        return {address: underlay.own_mtu(kernel, address) or 0 for address in own}
+        return {address: underlay.own_mtu(kernel, address) or 0 for address in local_addresses}
 
 
 def _interface_name(address: Address) -> str:
@@ -337,20 +344,20 @@ async def _echo(
 ) -> None:
     """Pings the targets with small and then MTU-sized packets, and fills in `results`."""
     small = probes.ECHO_BYTES_MIN
-    found = await probes.echo(sock, [(pair.target, small) for pair in results], rng)
+    responses = await probes.echo(sock, [(pair.target, small) for pair in results], rng)
     large: dict[tuple[Address, int], pb.NetworkProbe] = {}
     for pair, probe in results.items():
-        probe.answered = (pair.target, small) in found.answered
-        probe.error = found.refused.get((pair.target, small), "")[:TEXT_LENGTH_MAX]
+        probe.answered = (pair.target, small) in responses.answered
+        probe.error = responses.refused.get((pair.target, small), "")[:TEXT_LENGTH_MAX]
         mtu = mtus[pair.source]
         if probe.answered and mtu > small:
             probe.bytes_tried, probe.bytes_answered = mtu, small
             large[pair.target, mtu] = probe
-    found = await probes.echo(sock, list(large), rng)
-    for requested in found.answered:
+    responses = await probes.echo(sock, list(large), rng)
+    for requested in responses.answered:
         large[requested].bytes_answered = requested[1]
     await _estimate_path_mtus(
-        sock, [probe for requested, probe in large.items() if requested not in found.answered], rng
+        sock, [probe for requested, probe in large.items() if requested not in responses.answered], rng
     )
 
 
@@ -365,8 +372,8 @@ async def _estimate_path_mtus(
         for address, probe in by_address.items()
         for size in range(NARROW_BYTES_MIN, probe.bytes_tried, NARROW_STEP_BYTES)
     ]
-    found = await probes.echo(sock, sizes, rng)
-    for address, size in found.answered:
+    responses = await probes.echo(sock, sizes, rng)
+    for address, size in responses.answered:
         by_address[address].bytes_answered = max(by_address[address].bytes_answered, size)
 
 
@@ -378,7 +385,7 @@ async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -
         return []
     requested = [(IPv4Address(node.address), probes.ECHO_BYTES_MIN) for node in chosen]
     with probes.echo_socket() as sock:
-        found, listens = await asyncio.gather(
+        echoes, listens = await asyncio.gather(
             probes.echo(sock, requested, rng),
             # Managers listen there. Other nodes refuse, which is an answer too.
             asyncio.gather(*(listens_or_refuses(node.address, DEFAULT_PORT) for node in chosen)),
@@ -388,7 +395,7 @@ async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -
         pb.NodeProbe(
             node_id=node.node_id,
             address=node.address,
-            answered=request in found.answered or answers_tcp,
+            answered=request in echoes.answered or answers_tcp,
             interface=interface,
         )
         for node, request, answers_tcp, interface in zip(chosen, requested, listens, interfaces, strict=True)
@@ -397,8 +404,8 @@ async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -
 
 def _interfaces_towards(addresses: Iterable[IPv4Address]) -> list[str]:
     with RouteSocket() as kernel:
-        found = [underlay.link_towards(kernel, address) for address in addresses]
-    return [link.name if link else "" for link in found]
+        outgoing_links = [underlay.link_towards(kernel, address) for address in addresses]
+    return [link.name if link else "" for link in outgoing_links]
 
 
 async def _query_names(
@@ -411,24 +418,26 @@ async def _query_names(
     """Resolves service names from inside the containers on the `desired` networks."""
     named = _service_names(table, examination.service_id)
     lookups = []
-    left = NAMES_MAX
+    remaining_count = NAMES_MAX
     for source in probe_sources:
         queries = [
-            pb.NameProbe(network_id=network_id, from_address=str(own), service_id=service_id, name=name)
-            for network_id, own in source.addresses.items()
+            pb.NameProbe(
+                network_id=network_id, from_address=str(local_address), service_id=service_id, name=name
+            )
+            for network_id, local_address in source.addresses.items()
             if source.is_container and network_id in desired
             for service_id, name in named.get(network_id, ())
-        ][:left]
-        left -= len(queries)
+        ][:remaining_count]
+        remaining_count -= len(queries)
         if queries:
             lookups.append(_query_in(source, queries, rng))
-    return [probe for found in await asyncio.gather(*lookups) for probe in found]
+    return [probe for source_probes in await asyncio.gather(*lookups) for probe in source_probes]
 
 
 def _service_names(table: EndpointTable, service_id: str) -> dict[str, list[tuple[str, str]]]:
     """Maps network ids to (service id, DNS name) pairs, for one service, or all if the id is empty."""
     ingress_id = table.ingress_id
-    found: dict[str, list[tuple[str, str]]] = defaultdict(list)
+    names_by_network: dict[str, list[tuple[str, str]]] = defaultdict(list)
     for service in table.services:
         # The managers judge only the names of services, and a container's may be longer than DNS allows.
         is_standalone = service.service_id.startswith(networks.STANDALONE_PREFIX)
@@ -436,8 +445,10 @@ def _service_names(table: EndpointTable, service_id: str) -> dict[str, list[tupl
             for network in service.networks:
                 if network.network_id != ingress_id:
                     name = service.service_name
-                    found[network.network_id] += [(service.service_id, n) for n in (name, f"tasks.{name}")]
-    return found
+                    names_by_network[network.network_id] += [
+                        (service.service_id, n) for n in (name, f"tasks.{name}")
+                    ]
+    return names_by_network
 
 
 async def _query_in(

@@ -225,8 +225,8 @@ class _Listener:
         nft, table = self._nft, self._table
         if nft is None or nft.generations.is_intact(table):
             return False
-        listed = nft.generations.verify(table, partial(nft.table, table))
-        rules = [entry for entry in listed or () if "rule" in entry]
+        entries = nft.generations.verify(table, partial(nft.table, table))
+        rules = [entry for entry in entries or () if "rule" in entry]
         # This resolver's own queries to the engine must reach it instead of coming back here.
         others = f"ip saddr != {RESOLVER_ADDRESS} " if self._is_from_programs else ""
         expected = [
@@ -238,7 +238,7 @@ class _Listener:
         if (len(redirects), len(rules)) == (len(expected), len(expected) + 1):
             return False
         # After a deletion, the kernel makes the library wait for a grace period of 10 ms or more.
-        deletion = "" if listed is None else f"add table {table}\ndelete table {table}\n"
+        deletion = "" if entries is None else f"add table {table}\ndelete table {table}\n"
         commands = (
             f"{deletion}add table {table}\n"
             # Before the engine's own rules: only the first NAT rule that matches takes effect.

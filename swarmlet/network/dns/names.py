@@ -154,8 +154,8 @@ class NameTable:
         stack made, then by name.
         """
         zones = {network_id: self._zones[network_id] for network_id in addresses if network_id in self._zones}
-        found = (zone.members.get(addresses[network_id]) for network_id, zone in zones.items())
-        service = next(filter(None, found), _NO_SERVICE)
+        memberships = (zone.members.get(addresses[network_id]) for network_id, zone in zones.items())
+        service = next(filter(None, memberships), _NO_SERVICE)
 
         def search_order_key(network_id: str) -> tuple[bool, str, str]:
             zone = zones[network_id]
@@ -251,7 +251,7 @@ def _zone(network: NamedNetwork) -> _Zone:
             zone.reverse.setdefault(address, service.name)
         zone.members.update(dict.fromkeys(service.members, service))
     # Tasks often have their service's name as their hostname: the name keeps meaning the service.
-    taken = {(record.service.stack, name) for name, found in zone.forward.items() for record in found}
+    taken = {(record.service.stack, name) for name, records in zone.forward.items() for record in records}
     for service in network.services:
         for task in (*service.tasks, *service.starting, *service.unreachable):
             for name in dict.fromkeys(task.names):
@@ -270,8 +270,8 @@ def _add_name(zone: _Zone, service: NamedService, name: str, addresses: Addresse
     zone.forward.setdefault(name.lower(), []).append(_Record(zone.network_id, service, addresses))
 
 
-def _merge(found: Sequence[Addresses]) -> Addresses:
+def _merge(entries: Sequence[Addresses]) -> Addresses:
     """Merges the addresses: an alias that several services share leads to all of them."""
-    if len(found) == 1:
-        return found[0]
-    return Addresses(tuple(dict.fromkeys(ip for entry in found for ip in entry.addresses)), rotates=True)
+    if len(entries) == 1:
+        return entries[0]
+    return Addresses(tuple(dict.fromkeys(ip for entry in entries for ip in entry.addresses)), rotates=True)

@@ -104,13 +104,13 @@ class Responder:
             return _error_response(query, RCODE.SERVFAIL)
         size = TCP_BYTES_MAX if over_tcp else _udp_bytes(query)
         try:
-            found = _local_records(query, self._table, dns_client)
+            local_answer = _local_records(query, self._table, dns_client)
         except UnicodeError:
             # A standalone container's name may be longer than DNS allows.
             return _error_response(query, RCODE.SERVFAIL)
-        if found is None:
+        if local_answer is None:
             return ForwardQuery(query, size)
-        records, rotates = found
+        records, rotates = local_answer
         orders = self._rotations(records) if rotates and records else [records]
         variants = [_packed(query, order, size)[2:] for order in orders]
         self._cache[key] = variants
@@ -177,11 +177,11 @@ def _local_records(query: Any, table: NameTable, dns_client: DnsClient) -> tuple
         target = None if address is None else table.reverse(dns_client, address)
         return None if target is None else ([RR(name, kind, rdata=PTR(target), ttl=TTL_SECONDS)], False)
     # An alias may be a public domain, whose zone has further records. Docker forwards those queries too.
-    found = table.lookup(dns_client, text) if kind in _LOCAL_KINDS or "." not in text else None
-    if found is None:
+    entry = table.lookup(dns_client, text) if kind in _LOCAL_KINDS or "." not in text else None
+    if entry is None:
         return None
     versions = {QTYPE.A: (4,), QTYPE.AAAA: (6,), QTYPE.ANY: (4, 6)}.get(kind, ())
-    return [_address_record(name, ip) for ip in found.addresses if ip.version in versions], found.rotates
+    return [_address_record(name, ip) for ip in entry.addresses if ip.version in versions], entry.rotates
 
 
 def _address_record(name: Any, address: Address) -> Any:

@@ -64,13 +64,19 @@ class InnerRules(Protocol):
     """The rules in one ingress namespace."""
 
     def write(
-        self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
+        self,
+        node_address: IPv4Address | None,
+        segment_bytes_max: int,
+        ports: Forwards,
+        *,
+        verify: bool = False,
     ) -> int:
         """Balances exactly these ports. With `verify`, also repairs them, and returns the repair count.
 
-        `own`: the node's address on the ingress network, if it has one. `segment_bytes_max`: the limit for
-        TCP segments on the ingress network. Without it, only ICMP, which many networks drop, could tell a
-        server that its packets are too large.
+        `node_address`: the node's address on the ingress network, if it has one.
+
+        `segment_bytes_max`: the limit for TCP segments on the ingress network. Without it, only ICMP, which
+        many networks drop, could tell a server that its packets are too large.
         """
 
     def traffic(self) -> Mapping[str, Traffic]:

@@ -100,7 +100,7 @@ def _add_address(ports: Collection[int]) -> None:
         kernel.route("replace", dst="::/0", type="local", oif=_LOOPBACK, proto=PROTOCOL, **table)
         # A predecessor may have made them. Without the port, the container's own connections would match.
         rules = [rule for rule in kernel.get_rules(socket.AF_INET6) if rule.get_attr("FRA_TABLE") == _TABLE]
-        found = {rule.get_attr("FRA_SPORT_RANGE") for rule in rules}
-        for numbers in {f"{port}:{port}" for port in ports} - found:
+        routed_ranges = {rule.get_attr("FRA_SPORT_RANGE") for rule in rules}
+        for numbers in {f"{port}:{port}" for port in ports} - routed_ranges:
             replies = {"src": str(_ADDRESS), "src_len": bits, "FRA_SPORT_RANGE": numbers}
             kernel.rule("add", priority=_PRIORITY, **replies, **table)

@@ -80,7 +80,7 @@ class Ipv6Ports:
             if routes and network is not None:
                 await self._dialer.settle(network.address.ip, _tasks_with_ipv6(table), verify=verify)
         finally:
-            self._places = {place.published: place for place in routes}
+            self._places = {location.published: location for location in routes}
             await self._listeners.update(routes)
 
     def errors(self) -> Sequence[str]:
@@ -91,10 +91,10 @@ class Ipv6Ports:
 
         For a port that answers over IPv4, or is not published there on this node.
         """
-        place = self._places.get(PublishedPort(port.protocol, port.published_port))
-        if place is None:
+        location = self._places.get(PublishedPort(port.protocol, port.published_port))
+        if location is None:
             return
-        pool, error = self._listeners.state(place)
+        pool, error = self._listeners.state(location)
         if pool is None:
             if error:
                 probe.answered, probe.is_elsewhere, probe.error = False, False, error
@@ -162,7 +162,7 @@ class IngressDialer:
         """The IPv6 addresses of tasks, by their IPv4 addresses."""
         self._refused_until: dict[str, float] = {}
 
-    async def settle(self, own: IPv4Address, tasks: frozenset[IPv4Address], *, verify: bool) -> None:
+    async def settle(self, node_address: IPv4Address, tasks: frozenset[IPv4Address], *, verify: bool) -> None:
         """Enters the namespace, and prepares it for IPv6 to these tasks. Raises SwarmletError, OSError."""
         try:
             inode = self._path.stat().st_ino
@@ -171,11 +171,11 @@ class IngressDialer:
         if self._namespace is None or inode != self._inode:
             await self.close()
             self._namespace, self._inode = await asyncio.to_thread(SocketNamespace, self._path), inode
-        if self._settled == (own, tasks) and not verify:
+        if self._settled == (node_address, tasks) and not verify:
             return
-        is_usable = bool(tasks) and await self._namespace.run(lambda: _settle_namespace(own, tasks))
+        is_usable = bool(tasks) and await self._namespace.run(lambda: _settle_namespace(node_address, tasks))
         self._ipv6 = {str(task): str(ipv6_of(task)) for task in tasks} if is_usable else {}
-        self._settled = own, tasks
+        self._settled = node_address, tasks
         self._refused_until.clear()
 
     def has_ipv6(self, backend: Backend) -> bool:
@@ -250,7 +250,7 @@ def _tasks_with_ipv6(table: EndpointTable) -> frozenset[IPv4Address]:
     )
 
 
-def _settle_namespace(own: IPv4Address, tasks: frozenset[IPv4Address]) -> bool:
+def _settle_namespace(node_address: IPv4Address, tasks: frozenset[IPv4Address]) -> bool:
     """Sets up IPv6 in the ingress namespace.
 
     Returns whether the ingress network can carry IPv6 here. Runs in the namespace's thread.
@@ -259,7 +259,7 @@ def _settle_namespace(own: IPv4Address, tasks: frozenset[IPv4Address]) -> bool:
         link = find_link(kernel, name=INGRESS_INSIDE)
         if link is None or link.mtu < IPV6_MTU_MIN or not _ADDRESSES.exists():
             return False
-        settle_interface(kernel, link, own, tasks)
+        settle_interface(kernel, link, node_address, tasks)
     with netlink("the route for answers to IPv6 clients") as routes:
         # Answers are addressed to clients, and meant for the sockets here.
         routes.route(

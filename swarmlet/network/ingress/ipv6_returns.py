@@ -62,7 +62,9 @@ def has_ipv6() -> bool:
     return _SETTINGS.exists()
 
 
-def settle_interface(kernel: RouteSocket, link: Link, own: IPv4Address, peers: Iterable[IPv4Address]) -> int:
+def settle_interface(
+    kernel: RouteSocket, link: Link, local_address: IPv4Address, peers: Iterable[IPv4Address]
+) -> int:
     """Gives an interface on the ingress network its IPv6 address and these neighbours, and no others.
 
     Returns how much was missing. Raises BalancerFailed, OSError.
@@ -71,15 +73,17 @@ def settle_interface(kernel: RouteSocket, link: Link, own: IPv4Address, peers: I
     missing = sum(
         write_setting(_SETTINGS / "conf" / link.name / name, value) for name, value in settings.items()
     )
-    address = IPv6Interface((ipv6_of(own), SUBNET.prefixlen))
+    address = IPv6Interface((ipv6_of(local_address), SUBNET.prefixlen))
     changes: list[NetlinkRequest | Call] = []
     if address not in fdb.list_addresses(kernel, link.index):
         changes.append(fdb.add_address(link.index, address))
     desired = {ipv6_of(peer).packed: peer for peer in peers}
     entries = fdb.list_neighbours(kernel, link.index)
-    found = {entry.address for entry in entries if entry.state == fdb.PERMANENT and len(entry.address) > 4}
-    changes += [fdb.remove_neighbour(link.index, ip) for ip in found - desired.keys()]
-    for ip in desired.keys() - found:
+    neighbours = {
+        entry.address for entry in entries if entry.state == fdb.PERMANENT and len(entry.address) > 4
+    }
+    changes += [fdb.remove_neighbour(link.index, ip) for ip in neighbours - desired.keys()]
+    for ip in desired.keys() - neighbours:
         mac = bytes.fromhex(mac_of(desired[ip]).replace(":", ""))
         changes.append(fdb.add_neighbour(link.index, ip, mac))
     if refusals := kernel.apply(changes):
@@ -94,7 +98,7 @@ class Ipv6ReturnPaths:
         """`address`: the task's own on the ingress network."""
         self._address = address
         self._table = RuleTable[object, IPv4Address | TargetPort](RETURNS_TABLE, _elements, family="ip6")
-        self._known: tuple[frozenset[IPv4Address], frozenset[TargetPort]] | None = None
+        self._written_state: tuple[frozenset[IPv4Address], frozenset[TargetPort]] | None = None
         self._verified_dump: frozenset[bytes] = frozenset()
         """The kernel's rules and routes when they were last found complete."""
         self._default_source = ""
@@ -104,17 +108,17 @@ class Ipv6ReturnPaths:
 
         Returns the number of repairs. Raises BalancerFailed.
         """
-        known, desired = self._known, (frozenset(nodes), frozenset(ports))
-        if desired == known and not verify:
+        previous_state, desired = self._written_state, (frozenset(nodes), frozenset(ports))
+        if desired == previous_state and not verify:
             return 0
-        self._known = None
+        self._written_state = None
         try:
             with RouteSocket() as kernel:
-                repaired = self._write(kernel, *desired, is_changed=desired != known)
+                repaired = self._write(kernel, *desired, is_changed=desired != previous_state)
         except OSError as error:
             raise BalancerFailed(f"cannot give the task IPv6 on the ingress network: {error}") from error
-        self._known = desired
-        return repaired if desired == known else 0
+        self._written_state = desired
+        return repaired if desired == previous_state else 0
 
     def _write(
         self,
@@ -132,25 +136,27 @@ class Ipv6ReturnPaths:
             raise BalancerFailed(f"the task has no interface with the address {self._address}")
         if link.mtu < IPV6_MTU_MIN:
             return 0
-        own = ipv6_of(self._address)
+        local_address = ipv6_of(self._address)
         elements: dict[object, IPv4Address | TargetPort] = {value: value for value in nodes | ports}
         # The filter must exist before the interface has an address.
-        repaired = self._table.write(_rules(link.name, own, self._default_source), elements, verify=True)
+        repaired = self._table.write(
+            _rules(link.name, local_address, self._default_source), elements, verify=True
+        )
         # Nodes learn from a refusal that a UDP server listens on IPv4 only.
         repaired += write_setting(_SETTINGS / "icmp/ratelimit", "0")
         repaired += settle_interface(kernel, link, self._address, nodes)
-        seen = _dump_rules_and_routes(kernel)
-        if is_changed or seen != self._verified_dump:
+        dump = _dump_rules_and_routes(kernel)
+        if is_changed or dump != self._verified_dump:
             with netlink("a return route to IPv6 clients") as routes:
                 repaired += write_routes(routes, link.index, nodes, nodes, AF_INET6, ipv6_of)
-                repaired += _write_first_routes(routes, link.index, own, ports)
+                repaired += _write_first_routes(routes, link.index, local_address, ports)
                 self._default_source = _default_source(routes)
-            self._table.write(_rules(link.name, own, self._default_source), elements)
-            self._verified_dump = seen
+            self._table.write(_rules(link.name, local_address, self._default_source), elements)
+            self._verified_dump = dump
         return repaired
 
 
-def _rules(interface: str, own: IPv6Address, default_source: str) -> str:
+def _rules(interface: str, local_address: IPv6Address, default_source: str) -> str:
     """Returns the nft commands that mark IPv6 connections for their return path, and isolate the task."""
     arriving, opening = f'iifname "{interface}"', 'oifname != "lo" ct direction original'
     commands = [
@@ -158,11 +164,12 @@ def _rules(interface: str, own: IPv6Address, default_source: str) -> str:
         "add set ip6 TABLE targets { type inet_proto . inet_service; }",
         "add chain ip6 TABLE admit { type filter hook prerouting priority -140; }",
         f"add rule ip6 TABLE admit {arriving} ct state established,related accept",
-        f"add rule ip6 TABLE admit {arriving} ip6 daddr {own} meta l4proto . th dport @targets accept",
+        f"add rule ip6 TABLE admit {arriving} ip6 daddr {local_address} "
+        "meta l4proto . th dport @targets accept",
         f"add rule ip6 TABLE admit {arriving} drop",
         "add chain ip6 TABLE leaving { type filter hook output priority 0; }",
         f"add rule ip6 TABLE leaving ip6 daddr {SUBNET} {opening} reject",
-        f"add rule ip6 TABLE leaving ip6 saddr {own} {opening} reject",
+        f"add rule ip6 TABLE leaving ip6 saddr {local_address} {opening} reject",
     ]
     if default_source:
         # As `TaskEnd.own`.
@@ -175,14 +182,16 @@ def _rules(interface: str, own: IPv6Address, default_source: str) -> str:
 
 def _elements(values: Iterable[IPv4Address | TargetPort]) -> Elements:
     """Returns the nftables elements for the nodes' return paths and for the target ports."""
-    listed = list(values)
+    all_values = list(values)
     return {
-        **return_elements(value for value in listed if isinstance(value, IPv4Address)),
-        **target_elements(value for value in listed if isinstance(value, TargetPort)),
+        **return_elements(value for value in all_values if isinstance(value, IPv4Address)),
+        **target_elements(value for value in all_values if isinstance(value, TargetPort)),
     }
 
 
-def _write_first_routes(kernel: IPRoute, index: int, own: IPv6Address, ports: Collection[TargetPort]) -> int:
+def _write_first_routes(
+    kernel: IPRoute, index: int, local_address: IPv6Address, ports: Collection[TargetPort]
+) -> int:
     """Writes the route that an answer needs before its mark can choose the right one.
 
     Returns the number of changes. Answers are matched by source port. A rule for the source address would
@@ -190,19 +199,19 @@ def _write_first_routes(kernel: IPRoute, index: int, own: IPv6Address, ports: Co
     """
     table = {"family": AF_INET6, "table": _ANSWERS_TABLE}
     missing = not list(kernel.get_routes(**table))
-    kernel.route("replace", dst="::/0", oif=index, prefsrc=str(own), proto=PROTOCOL, **table)
+    kernel.route("replace", dst="::/0", oif=index, prefsrc=str(local_address), proto=PROTOCOL, **table)
     desired: set[tuple[int, str | None]] = {(socket.IPPROTO_ICMPV6, None)}
     desired |= {(_PROTOCOLS[name], f"{number}:{number}") for name, number in ports if name in _PROTOCOLS}
-    found = {
+    actual_ranges = {
         (rule.get_attr("FRA_IP_PROTO"), rule.get_attr("FRA_SPORT_RANGE"))
         for rule in kernel.get_rules(family=AF_INET6)
         if (rule.get_attr("FRA_PROTOCOL"), rule.get_attr("FRA_PRIORITY")) == (PROTOCOL, _AFTER_MAIN)
     }
-    for protocol, numbers in desired ^ found:
+    for protocol, numbers in desired ^ actual_ranges:
         selector = {"FRA_IP_PROTO": protocol} | ({"FRA_SPORT_RANGE": numbers} if numbers else {})
         command = "add" if (protocol, numbers) in desired else "del"
         kernel.rule(command, priority=_AFTER_MAIN, FRA_PROTOCOL=PROTOCOL, **table, **selector)
-    return missing + len(desired ^ found)
+    return missing + len(desired ^ actual_ranges)
 
 
 def _default_source(kernel: IPRoute) -> str:

@@ -27,8 +27,10 @@ class SocketNamespace(Namespace):
     def new_socket(self, family: socket.AddressFamily, kind: socket.SocketKind) -> socket.socket:
         spare = self._spare.setdefault((family, kind), [])
         if not spare:
-            made = (socket.socket(family, kind | socket.SOCK_NONBLOCK) for _ in range(_SOCKETS_AT_ONCE))
-            self.call(lambda: spare.extend(made))
+            new_sockets = (
+                socket.socket(family, kind | socket.SOCK_NONBLOCK) for _ in range(_SOCKETS_AT_ONCE)
+            )
+            self.call(lambda: spare.extend(new_sockets))
         return spare.pop()
 
     def transparent_socket(self, kind: socket.SocketKind, client: tuple[Any, ...]) -> socket.socket:

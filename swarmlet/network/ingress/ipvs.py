@@ -34,7 +34,7 @@ from swarmlet.network.netlink.ipvs import (
     MASQUERADE,
     SCHEDULER,
     IpvsSocket,
-    Listed,
+    KernelService,
     PortService,
     changes_of,
 )
@@ -55,7 +55,7 @@ LINGER_SECONDS = 60.0
 """How long connections last after their port was unpublished: the tasks of a removed service finish them."""
 _ICMP_RATE_LIMIT = Path("/proc/sys/net/ipv4/icmp_ratelimit")
 
-Services = Mapping[PortService, Listed]
+Services = Mapping[PortService, KernelService]
 
 
 class _Rules:
@@ -68,17 +68,17 @@ class _Rules:
 
     def write(self, rules: dict[str, Rules], ports: Mapping[Port, int], *, verify: bool) -> int:
         """Writes the iptables rules, and the ipset of ports and marks. Returns the number of repairs."""
-        known, self._ports = self._ports, None
+        written_ports, self._ports = self._ports, None
         broken = 0
-        if known is None or verify:
-            found = self._set.present()
-            if found is None:
+        if written_ports is None or verify:
+            kernel_ports = self._set.present()
+            if kernel_ports is None:
                 self._set.make()
-                found = {}
-            broken = 0 if known is None else len(found.items() ^ known.items())
-            known = found
-        new = {port: mark for port, mark in ports.items() if known.get(port) != mark}
-        self._set.change(known.keys() - ports.keys(), new)
+                kernel_ports = {}
+            broken = 0 if written_ports is None else len(kernel_ports.items() ^ written_ports.items())
+            written_ports = kernel_ports
+        new = {port: mark for port, mark in ports.items() if written_ports.get(port) != mark}
+        self._set.change(written_ports.keys() - ports.keys(), new)
         self._ports = ports
         return broken + self._iptables.settle(rules, verify=verify)
 
@@ -96,40 +96,49 @@ class _InnerRules:
         """Services of ports that are no longer published, each with the time when it is deleted."""
 
     def write(
-        self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
+        self,
+        node_address: IPv4Address | None,
+        segment_bytes_max: int,
+        ports: Forwards,
+        *,
+        verify: bool = False,
     ) -> int:
         """Syncs the IPVS services and iptables rules with these ports. Returns the number of repairs."""
-        known, desired = self._services, _services(ports.values())
-        desired |= self._linger(known or {}, ports)
+        written_services, desired = self._services, _services(ports.values())
+        desired |= self._linger(written_services or {}, ports)
         self._services = None
-        broken = _differing_services(known) if known is not None and verify else 0
-        if known is None or broken:
+        broken = _differing_services(written_services) if written_services is not None and verify else 0
+        if written_services is None or broken:
             _write_settings()
-            known = _present()
+            written_services = _present()
         with IpvsSocket() as ipvs:
-            different = [service for service in desired if known.get(service) != desired[service]]
+            different = [service for service in desired if written_services.get(service) != desired[service]]
             ipvs.run(
                 command
                 for service in different
-                for command in changes_of(service, known.get(service), desired[service])
+                for command in changes_of(service, written_services.get(service), desired[service])
             )
-            ipvs.run(ipvs_netlink.delete_service(service) for service in known.keys() - desired.keys())
-        rules = _inner_rules(own, segment_bytes_max)
+            ipvs.run(
+                ipvs_netlink.delete_service(service) for service in written_services.keys() - desired.keys()
+            )
+        rules = _inner_rules(node_address, segment_bytes_max)
         broken += self._rules.write(rules, _preserved(ports.values()), verify=verify)
         self._services = desired
         return broken
 
-    def _linger(self, known: Services, ports: Forwards) -> Services:
+    def _linger(self, written_services: Services, ports: Forwards) -> Services:
         """Returns the services of recently unpublished ports, with weight 0, to keep their connections."""
         now = time.monotonic()
         published = {(port.protocol_number, port.number) for port in ports.values()}
         self._lingering = {
             service: self._lingering.get(service, now + LINGER_SECONDS)
-            for service in known
+            for service in written_services
             if (service.protocol, service.port) not in published and service.protocol != socket.IPPROTO_UDP
         }
         return {
-            service: Listed(SCHEDULER, dict.fromkeys(known[service].backends, (MASQUERADE, 0)))
+            service: KernelService(
+                SCHEDULER, dict.fromkeys(written_services[service].backends, (MASQUERADE, 0))
+            )
             for service, until in self._lingering.items()
             if now < until
         }
@@ -153,8 +162,8 @@ IPVS = PortBackend(
 )
 
 
-def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, Rules]:
-    as_own = [f"-m mark --mark {_PRESERVED:#x} -j RETURN", f"-j SNAT --to-source {own}"]
+def _inner_rules(node_address: IPv4Address | None, segment_bytes_max: int) -> dict[str, Rules]:
+    as_own = [f"-m mark --mark {_PRESERVED:#x} -j RETURN", f"-j SNAT --to-source {node_address}"]
     syn = "-p tcp -m tcp --tcp-flags SYN,RST SYN"
     return {
         # Only NAT reads the mark, and only for a connection's first packet.
@@ -162,7 +171,7 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
             f"-i {LINK_INSIDE} -m conntrack ! --ctstate ESTABLISHED",
             [f"-j SET --map-set {CHAIN} dst,dst --map-mark"],
         ),
-        "nat POSTROUTING": Rules(f"-o {INGRESS_INSIDE}", [] if own is None else as_own),
+        "nat POSTROUTING": Rules(f"-o {INGRESS_INSIDE}", [] if node_address is None else as_own),
         "filter INPUT": Rules(
             f"-i {INGRESS_INSIDE} -m conntrack --ctstate NEW",
             [
@@ -193,29 +202,36 @@ def _preserved(ports: Iterable[Forward]) -> dict[Port, int]:
     }
 
 
-def _services(ports: Iterable[Forward]) -> dict[PortService, Listed]:
+def _services(ports: Iterable[Forward]) -> dict[PortService, KernelService]:
     """What IPVS should have for these ports."""
-    found = {}
+    services = {}
     for port in ports:
         draining = () if port.protocol == "udp" else port.draining
         backends = dict.fromkeys(draining, (MASQUERADE, 0))
         backends |= dict.fromkeys(port.targets, (MASQUERADE, 1))
         if backends:
             service = PortService(port.protocol_number, INNER_END.ip, port.number)
-            found[service] = Listed(SCHEDULER, backends)
-    return found
+            services[service] = KernelService(SCHEDULER, backends)
+    return services
 
 
-def _present() -> dict[PortService, Listed]:
+def _present() -> dict[PortService, KernelService]:
     """The services that IPVS has. No other program uses it in this namespace."""
-    found = ipvs_netlink.services()
-    return {service: listed for service, listed in found.items() if isinstance(service, PortService)}
+    kernel_services = ipvs_netlink.services()
+    return {
+        service: kernel_service
+        for service, kernel_service in kernel_services.items()
+        if isinstance(service, PortService)
+    }
 
 
-def _differing_services(known: Services) -> int:
-    """Counts the IPVS services that differ from `known`, plus one if a setting has changed."""
-    found = _present()
-    differing = sum(found.get(service) != known.get(service) for service in found.keys() | known.keys())
+def _differing_services(written_services: Services) -> int:
+    """Counts the IPVS services that differ from `written_services`, plus one if a setting has changed."""
+    kernel_services = _present()
+    differing = sum(
+        kernel_services.get(service) != written_services.get(service)
+        for service in kernel_services.keys() | written_services.keys()
+    )
     with IpvsSocket() as ipvs:
         settled = ipvs.has_expected_settings()
     return differing + (not settled or _ICMP_RATE_LIMIT.read_text().strip() != "0")

@@ -48,12 +48,14 @@ class NftablesFilter:
         """Prepares the table. Raises FailedPrecondition if the nftables library is not installed."""
         self._table = RuleTable[TargetPort, TargetPort](TABLE, target_elements)
 
-    def write(self, own: IPv4Interface, ports: Collection[TargetPort], *, verify: bool = False) -> int:
+    def write(
+        self, task_address: IPv4Interface, ports: Collection[TargetPort], *, verify: bool = False
+    ) -> int:
         """Opens these ports, and no others, at the task's address on the ingress network.
 
         Returns how much other programs had changed. Raises BalancerFailed.
         """
-        return self._table.write(_rules(own), {target: target for target in ports}, verify=verify)
+        return self._table.write(_rules(task_address), {target: target for target in ports}, verify=verify)
 
 
 class IptablesFilter:
@@ -62,39 +64,41 @@ class IptablesFilter:
     def __init__(self) -> None:
         self._iptables = Iptables(_CHAIN)
 
-    def write(self, own: IPv4Interface, ports: Collection[TargetPort], *, verify: bool = False) -> int:
+    def write(
+        self, task_address: IPv4Interface, ports: Collection[TargetPort], *, verify: bool = False
+    ) -> int:
         """Opens only these ports at the task's ingress address. Returns the number of repairs."""
         admitted = [f"-p {target.protocol} --dport {target.number} -j RETURN" for target in sorted(ports)]
         rules = {
             "mangle PREROUTING": Rules(
-                f"! -i lo -d {own.ip} ! -p icmp",
+                f"! -i lo -d {task_address.ip} ! -p icmp",
                 ["-m conntrack --ctstate RELATED,ESTABLISHED -j RETURN", *admitted, "-j DROP"],
             ),
             "filter OUTPUT": Rules(
-                f"! -o lo -d {own.network} ! -p icmp -m conntrack --ctdir ORIGINAL", ["-j REJECT"]
+                f"! -o lo -d {task_address.network} ! -p icmp -m conntrack --ctdir ORIGINAL", ["-j REJECT"]
             ),
         }
         return self._iptables.settle(rules, verify=verify)
 
 
-def _rules(own: IPv4Interface) -> str:
-    """Returns the nft commands that admit only target ports at `own`, and block outgoing connections."""
+def _rules(task_address: IPv4Interface) -> str:
+    """Returns the nft commands that admit only the task's target ports, and block outgoing connections."""
     opening = 'oifname != "lo" meta l4proto != icmp ct direction original'
     commands = [
         "add set ip TABLE targets { type inet_proto . inet_service; }",
         "add chain ip TABLE admit",
-        f"add rule ip TABLE admit ip daddr {own.ip} meta l4proto . th dport @targets accept",
-        f"add rule ip TABLE admit ip daddr {own.ip} meta l4proto icmp accept",
+        f"add rule ip TABLE admit ip daddr {task_address.ip} meta l4proto . th dport @targets accept",
+        f"add rule ip TABLE admit ip daddr {task_address.ip} meta l4proto icmp accept",
         # Not refused: a node may send a client before this one knows of the port. The client's retry passes.
         "add rule ip TABLE admit drop",
         # Before NAT and routing, and by MAC address: the interface is no way to the task's other networks.
         "add chain ip TABLE arriving { type filter hook prerouting priority -140; }",
         "add rule ip TABLE arriving ct state established,related accept",
-        f"add rule ip TABLE arriving ether daddr {mac_of(own.ip)} goto admit",
+        f"add rule ip TABLE arriving ether daddr {mac_of(task_address.ip)} goto admit",
         "add chain ip TABLE leaving { type filter hook output priority 0; }",
         "add rule ip TABLE leaving ct direction reply accept",
-        f"add rule ip TABLE leaving ip daddr {own.network} {opening} reject",
-        f"add rule ip TABLE leaving ip saddr {own.ip} {opening} reject",
+        f"add rule ip TABLE leaving ip daddr {task_address.network} {opening} reject",
+        f"add rule ip TABLE leaving ip saddr {task_address.ip} {opening} reject",
     ]
     return "\n".join(commands).replace(" ip TABLE ", f" ip {TABLE} ")
 

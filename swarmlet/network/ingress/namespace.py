@@ -176,8 +176,10 @@ class HostSide:
         accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT", *_host_mode_rules()]
         # Oracle Cloud's images reject all packets to link-local addresses in OUTPUT. The match is by address:
         # there a translated packet still has the interface that was chosen for its former destination.
-        own = {"filter OUTPUT": Rules(f"-d {INNER_END.ip}/32", ["-m conntrack --ctstate DNAT -j ACCEPT"])}
-        broken = self._iptables.settle({"filter": Rules("", accept), **own})
+        output_rules = {
+            "filter OUTPUT": Rules(f"-d {INNER_END.ip}/32", ["-m conntrack --ctstate DNAT -j ACCEPT"])
+        }
+        broken = self._iptables.settle({"filter": Rules("", accept), **output_rules})
         return int(broken > 0)
 
 
@@ -229,7 +231,7 @@ class NamespaceSide:
         with netlink(_ACTION) as kernel:
             _delete_link(kernel, INGRESS_INSIDE)
 
-    def settle_network(self, network_id: str, own: IPv4Interface) -> int:
+    def settle_network(self, network_id: str, node_address: IPv4Interface) -> int:
         """Gives the plugged-in interface its address and sets it up. Returns how much was missing."""
         link = _link(INGRESS_INSIDE)
         if link is None:
@@ -237,7 +239,7 @@ class NamespaceSide:
         with netlink(_ACTION) as kernel:
             if link.alias != network_id:
                 kernel.link("set", index=link.index, IFLA_IFALIAS=network_id)
-            return _ensure_address(kernel, link.index, own)
+            return _ensure_address(kernel, link.index, node_address)
 
     def mtu(self) -> int:
         """The smaller MTU of the ingress network and of the link to the host, which has Ethernet's."""
@@ -293,16 +295,16 @@ def _ensure_address(kernel: IPRoute, index: int, desired: IPv4Interface | None) 
     """Gives an interface this address only, and sets it up. Returns how much of that was missing."""
     missing = 0
     if desired is not None:
-        found = [
+        addresses = [
             f"{message.get_attr('IFA_LOCAL')}/{message['prefixlen']}"
             for message in kernel.get_addr(family=2, index=index)
         ]
-        for other in found:
+        for other in addresses:
             if other != str(desired):
                 address = IPv4Interface(other)
                 kernel.addr("del", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
                 missing += 1
-        if str(desired) not in found:
+        if str(desired) not in addresses:
             kernel.addr("add", index=index, address=str(desired.ip), prefixlen=desired.network.prefixlen)
             missing += 1
     if not kernel.get_links(index)[0]["flags"] & 1:

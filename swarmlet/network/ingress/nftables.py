@@ -40,7 +40,7 @@ COUNTED = ("connections", "received", "sent")
 """Sets with a counting element for each port."""
 
 
-def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_bytes_max: int) -> str:
+def ingress_rules(link: str, interface: str, node_address: IPv4Address | None, segment_bytes_max: int) -> str:
     """Returns the ingress namespace's fixed nft commands. `InnerRules.write` describes the arguments."""
     commands = [
         "add map ip TABLE ports { type inet_proto . inet_service : verdict; }",
@@ -77,10 +77,10 @@ def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_by
         f'add rule ip TABLE pass iifname "{interface}" ct state new tcp flags & syn == 0 '
         "reject with tcp reset",
     ]
-    if own is not None:
+    if node_address is not None:
         commands += [
             "add chain ip TABLE own { type nat hook postrouting priority 100; }",
-            f'add rule ip TABLE own oifname "{interface}" ct mark != {_PRESERVED} snat to {own}',
+            f'add rule ip TABLE own oifname "{interface}" ct mark != {_PRESERVED} snat to {node_address}',
         ]
     return in_table(*commands)
 
@@ -141,11 +141,19 @@ class _InnerRules:
         self._chains = ingress_chains()
 
     def write(
-        self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
+        self,
+        node_address: IPv4Address | None,
+        segment_bytes_max: int,
+        ports: Forwards,
+        *,
+        verify: bool = False,
     ) -> int:
         """Syncs the ingress namespace's table with these ports. Returns the number of repairs."""
         balanced = self._chains.assign(ports)
-        rules = ingress_rules(LINK_INSIDE, INGRESS_INSIDE, own, segment_bytes_max) + self._chains.commands
+        rules = (
+            ingress_rules(LINK_INSIDE, INGRESS_INSIDE, node_address, segment_bytes_max)
+            + self._chains.commands
+        )
         return self._table.write(rules, balanced, verify=verify)
 
     def traffic(self) -> Mapping[str, Traffic]:

@@ -101,27 +101,27 @@ class ReturnPaths:
         `verify`: as for `Balancer.sync`. Raises BalancerFailed, also if the task has no interface with its
         address yet.
         """
-        known, desired = self._nodes, frozenset(nodes)
-        if desired == known and not verify:
+        previous_nodes, desired = self._nodes, frozenset(nodes)
+        if desired == previous_nodes and not verify:
             return 0
         self._nodes = None
         repaired = 0
-        seen = _dump_routing_state()
-        if desired != known or seen != self._verified_dump:
+        dump = _dump_routing_state()
+        if desired != previous_nodes or dump != self._verified_dump:
             self._verified_dump = frozenset()
             with netlink(_ACTION) as kernel:
                 index, name, address = self._find_interface(kernel)
                 repaired = write_setting(_SETTINGS / name / "rp_filter", _LOOSE) + write_setting(
                     _EARLY_DEMUX, "0"
                 )
-                own, added = self._reply_source(kernel, index, nodes)
-                self._end = TaskEnd(name, address, own)
-                repaired += added + write_routes(kernel, index, desired, known)
-            if not repaired and _dump_routing_state() == seen:
-                self._verified_dump = seen
+                reply_source, added = self._reply_source(kernel, index, nodes)
+                self._end = TaskEnd(name, address, reply_source)
+                repaired += added + write_routes(kernel, index, desired, previous_nodes)
+            if not repaired and _dump_routing_state() == dump:
+                self._verified_dump = dump
         repaired += self._rules.write(self._end, desired, verify=verify)
         self._nodes = desired
-        if known is None:
+        if previous_nodes is None:
             return 0
         if repaired:
             log.warning("repaired the return routes to clients", address=str(self._address), repairs=repaired)
@@ -266,11 +266,11 @@ def write_routes(
     kernel: IPRoute,
     index: int,
     desired: frozenset[IPv4Address],
-    known: frozenset[IPv4Address] | None,
+    previous_nodes: frozenset[IPv4Address] | None,
     family: int = AF_INET,
     gateway_of: Callable[[IPv4Address], object] = lambda node: node,
 ) -> int:
-    """Syncs one policy rule and routing table per node. Returns how many of `known` had lost theirs.
+    """Syncs one policy rule and routing table per node. Returns how many of `previous_nodes` had lost theirs.
 
     `gateway_of`: a node's address of that family.
     """
@@ -303,7 +303,7 @@ def write_routes(
         )
     for node in desired - ruled:
         kernel.rule("add", **_rule(node, family))
-    return len((known or frozenset()) & desired - (ruled & routed))
+    return len((previous_nodes or frozenset()) & desired - (ruled & routed))
 
 
 def _rule(node: IPv4Address, family: int) -> dict[str, object]:

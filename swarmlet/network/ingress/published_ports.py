@@ -153,9 +153,9 @@ class PublishedPorts:
     async def _sync_ipv6(
         self, table: EndpointTable, services: list[pb.ServiceEndpoints], *, verify: bool
     ) -> None:
-        place = own_attachment(table, self._node_id)
+        attachment = own_attachment(table, self._node_id)
         withheld = self.reservation.withheld()
-        await self.ipv6.sync(replace(table, services=services), place, verify=verify, withheld=withheld)
+        await self.ipv6.sync(replace(table, services=services), attachment, verify=verify, withheld=withheld)
 
     def errors(self) -> list[str]:
         """Why this process cannot serve some ports at the moment."""
@@ -259,8 +259,8 @@ async def probe_published(
 
 def own_attachment(table: EndpointTable, node_id: str) -> IngressNetwork | None:
     """Returns the node's own address on the ingress network, or None if it has none."""
-    own = table.nodes.get(node_id)
-    addresses = _ingress_addresses(table, [] if own is None else [own])
+    local_node = table.nodes.get(node_id)
+    addresses = _ingress_addresses(table, [] if local_node is None else [local_node])
     return IngressNetwork(table.ingress_id, addresses[0]) if addresses else None
 
 

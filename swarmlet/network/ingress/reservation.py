@@ -118,12 +118,12 @@ class Reservation:
         if not verify:
             doubtful -= self.published | self._conflicts.keys()
         if doubtful:
-            own, found = await asyncio.to_thread(_list_sockets, doubtful)
+            daemon_inodes, sockets_by_port = await asyncio.to_thread(_list_sockets, doubtful)
             for number, port in enumerate(doubtful, 1):
                 # All ports on an address of another node are doubtful, and may be thousands.
                 if number % _CHECKED_AT_ONCE_MAX == 0:
                     await asyncio.sleep(0)
-                await self._decide(port, own, found.get((port.protocol, port.number), []))
+                await self._decide(port, daemon_inodes, sockets_by_port.get((port.protocol, port.number), []))
         await self._report()
 
     def stop_waiting(self, ports: Iterable[pb.PortConfig]) -> None:
@@ -146,28 +146,34 @@ class Reservation:
         while self._sockets:
             self._sockets.popitem()[1].close()
 
-    async def _decide(self, port: HostPort, own: Collection[int], found: list[PortSocket]) -> None:
+    async def _decide(
+        self, port: HostPort, daemon_inodes: Collection[int], sockets: list[PortSocket]
+    ) -> None:
         """Publishes an unreserved port, or records a conflict with the program that holds it."""
         if port not in self.desired or port in self._sockets:
             return
-        known = self._conflicts.get(port)
-        overlapping = [sock for sock in found if sock.overlaps(port.address)]
-        listener = next((sock for sock in overlapping if sock.is_listener and sock.inode not in own), None)
+        conflict = self._conflicts.get(port)
+        overlapping = [sock for sock in sockets if sock.overlaps(port.address)]
+        listener = next(
+            (sock for sock in overlapping if sock.is_listener and sock.inode not in daemon_inodes), None
+        )
         of_tasks = {(used.protocol, used.number) for used in host_ports(self._of_tasks())}
         if (port.protocol, port.number) in of_tasks:
             # An update has taken the port out of host mode, and the engine still has it for an old task.
             self._publish(port)
         elif listener is not None:
-            is_named = known is not None and known.inode == listener.inode
-            program = known.program if known and is_named else await asyncio.to_thread(program_of, listener)
+            is_named = conflict is not None and conflict.inode == listener.inode
+            program = (
+                conflict.program if conflict and is_named else await asyncio.to_thread(program_of, listener)
+            )
             if port in self.desired:
                 self._conflicts[port] = _Conflict(program, listener.inode)
-        elif known is None or time.monotonic() - known.seen_at >= RESTART_SECONDS:
+        elif conflict is None or time.monotonic() - conflict.seen_at >= RESTART_SECONDS:
             # Connections, also closed ones, and this process's own listeners keep a port from being bound,
             # but lose no clients. Without any of them, the port has a socket that the kernel does not list:
             # engines without their userland proxy may hold a container's port that way.
             is_only_bound = self._bind(port) == errno.EADDRINUSE and not overlapping
-            if is_only_bound and (known is not None or port not in self.published):
+            if is_only_bound and (conflict is not None or port not in self.published):
                 self._conflicts[port] = _Conflict(UNKNOWN_PROGRAM)
             else:
                 self._publish(port)
@@ -233,11 +239,11 @@ def host_ports(ports: Iterable[pb.PortConfig]) -> set[HostPort]:
 def _list_sockets(ports: Iterable[HostPort]) -> tuple[set[int], dict[tuple[str, int], list[PortSocket]]]:
     """Returns this process's sockets, and all sockets at the ports by protocol and number. Blocking."""
     # Before and after: the event loop opens and closes listeners meanwhile.
-    own = own_inodes()
-    found: dict[tuple[str, int], list[PortSocket]] = {}
+    daemon_inodes = own_inodes()
+    sockets_by_port: dict[tuple[str, int], list[PortSocket]] = {}
     for sock in sockets_at({(port.protocol, port.number) for port in ports}):
-        found.setdefault((sock.protocol, sock.number), []).append(sock)
-    return own | own_inodes(), found
+        sockets_by_port.setdefault((sock.protocol, sock.number), []).append(sock)
+    return daemon_inodes | own_inodes(), sockets_by_port
 
 
 def _conflict_message(port: HostPort, program: str, is_published: bool) -> str:

@@ -81,7 +81,7 @@ def ingress_ports(
 
     `with_ipv6_only`: also the ports that have an IPv6 host address, without that address.
     """
-    found: dict[str, Forward] = {}
+    forwards: dict[str, Forward] = {}
     for service in services:
         tasks = [
             (endpoint.state, address, target_of)
@@ -104,21 +104,21 @@ def ingress_ports(
                 host_address=None if host_address.is_unspecified else host_address,
                 preserves_source=port.source == pb.PORT_SOURCE_PRESERVE,
             )
-            found[str(forward)] = forward
-    return found
+            forwards[str(forward)] = forward
+    return forwards
 
 
 BACKENDS: Sequence[PortBackend] = (IPVS, NFTABLES)
 """In the order in which they are tried."""
 
 
-async def choose_backend(wanted: str = AUTO) -> tuple[PortBackend | None, str]:
+async def choose_backend(backend_name: str = AUTO) -> tuple[PortBackend | None, str]:
     """The first back end whose rules the kernel accepts, and why those before it do not work.
 
-    Each is tried in a temporary namespace; if one is `wanted` by its name, only that one.
+    Each is tried in a temporary namespace; if one is `backend_name` by its name, only that one.
     """
     reasons = []
-    for backend in (candidate for candidate in BACKENDS if wanted in (AUTO, candidate.name)):
+    for backend in (candidate for candidate in BACKENDS if backend_name in (AUTO, candidate.name)):
         try:
             await asyncio.to_thread(scratch, partial(_self_test, backend))
         except (FailedPrecondition, OSError) as error:
@@ -186,12 +186,12 @@ class Ingress:
             return 0
         self._synced = None
         began = time.monotonic()
-        known = self._ports
+        previous_ports = self._ports
         desired = {}
         for key, port in ports.items():
             now = port if network is not None else replace(port, targets=(), draining=())
             # Keep the same object for the same port, so that later comparisons are quick.
-            desired[key] = known[key] if known.get(key) == now else now
+            desired[key] = previous_ports[key] if previous_ports.get(key) == now else now
         repaired = 0
         if verify or self._inside is None:
             repaired += await self._settle()
@@ -208,13 +208,15 @@ class Ingress:
         if not self._other_backends_removed:
             await self._namespace().run(self._remove_other_backends)
             self._other_backends_removed = True
-        compared = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
+        compared = [
+            (previous_ports.get(key), desired.get(key)) for key in previous_ports.keys() | desired.keys()
+        ]
         changed = [(before, now) for before, now in compared if before is not now]
         await self._forget_flows(compared if repaired else changed)
         await self._forget_attempts(changed)
         await self._reset_connections(changed)
         self._ports = desired
-        if self._backend is IPVS and known.keys() - desired.keys():
+        if self._backend is IPVS and previous_ports.keys() - desired.keys():
             self._lingers_until = time.monotonic() + LINGER_SECONDS
         if repaired or changed or began < self._lingers_until:
             self.inner_watch.invalidate()
@@ -335,10 +337,10 @@ class Ingress:
         """Writes the ports' rules in the ingress namespace. Returns the number of repairs."""
         if self._inner_rules is None:
             self._inner_rules = self._backend.inside()
-        own = None if network is None else network.address.ip
+        node_address = None if network is None else network.address.ip
         segment_bytes_max = self._namespace_side.mtu() - _HEADERS_BYTES
         with priority():
-            return self._inner_rules.write(own, segment_bytes_max, ports, verify=verify)
+            return self._inner_rules.write(node_address, segment_bytes_max, ports, verify=verify)
 
     def _write_host(self, ports: Forwards, *, verify: bool) -> int:
         """Writes the ports' rules on the host. Returns the number of repairs."""

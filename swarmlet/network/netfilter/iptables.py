@@ -65,10 +65,10 @@ class Iptables:
         self._is_misplaced = False
         self._chain = chain
         self._hook = hook
-        own = rf"{chain}(?:-(?:{_HOOKS}))?"
-        self._ours = re.compile(rf"-A {own} |-A (?:{_HOOKS}) .*-[jg] {own}$")
+        chain_pattern = rf"{chain}(?:-(?:{_HOOKS}))?"
+        self._ours = re.compile(rf"-A {chain_pattern} |-A (?:{_HOOKS}) .*-[jg] {chain_pattern}$")
         self._present: dict[str, frozenset[str]] | None = None
-        self._seen: RuleState | None = None
+        self._rule_state: RuleState | None = None
         """The state of all rules when `_present` was read."""
         self._tables: Mapping[str, Rules] | None = None
         self._written: frozenset[str] = frozenset()
@@ -79,10 +79,10 @@ class Iptables:
 
         Before the first write, looks in every variant that a predecessor may have used.
         """
-        seen = rule_state()
-        if self._present is None or seen != self._seen:
-            self._present = self._listed() if self._earlier_jump or seen.may_have(self._chain) else {}
-            self._seen = seen
+        state = rule_state()
+        if self._present is None or state != self._rule_state:
+            self._present = self._list_rules() if self._earlier_jump or state.may_have(self._chain) else {}
+            self._rule_state = state
         return frozenset().union(*self._present.values())
 
     def differing(self) -> int:
@@ -128,9 +128,9 @@ class Iptables:
         """Removes the chains from these tables. Returns what was there. Idempotent."""
         there = self.read()
         self._tables = None
-        for variant, listed in (self._present or {}).items():
+        for variant, present_rules in (self._present or {}).items():
             # `iptables` is another name for one of the other variants, so the rules may be gone by now.
-            current = listed and self._saved(variant)
+            current = present_rules and self._saved(variant)
             if not current:
                 continue
             text = []
@@ -142,7 +142,7 @@ class Iptables:
         self._present = None
         return there
 
-    def _listed(self) -> dict[str, frozenset[str]]:
+    def _list_rules(self) -> dict[str, frozenset[str]]:
         """Reads our rules by iptables variant: the chosen one, or all of them before the first write."""
         if self._variant is not None:
             return {self._variant: self._saved(self._variant)}
@@ -179,7 +179,7 @@ class Iptables:
 
     def _saved(self, variant: str) -> frozenset[str]:
         """Returns our rules from iptables-save, and notes where our jump belongs and whether it is there."""
-        found = set()
+        saved_rules = set()
         hooked: dict[str, list[str]] = defaultdict(list)
         bypassed = self._bypassed[variant] = set()
         table = ""
@@ -191,7 +191,7 @@ class Iptables:
             elif line == self._earlier_jump:
                 bypassed.discard(table)
             elif self._ours.match(line):
-                found.add(f"{table} {line}")
+                saved_rules.add(f"{table} {line}")
             if line.startswith(f"-A {self._hook} "):
                 hooked[table].append(line)
         self._rules_ahead[variant], self._is_misplaced = {}, False
@@ -200,11 +200,11 @@ class Iptables:
             ahead = others.index(self._earlier_jump) + 1 if self._earlier_jump in others else 0
             if ahead:
                 self._rules_ahead[variant][table] = ahead
-            has_own_jump = f"{table} -A {self._chain} -j {self._behind}" in found
+            has_own_jump = f"{table} -A {self._chain} -j {self._behind}" in saved_rules
             for index in (index for index, rule in enumerate(rules) if self._ours.match(rule)):
                 self._is_misplaced |= index < ahead or not self._later_jumps.isdisjoint(rules[ahead:index])
                 self._is_misplaced |= has_own_jump != (table in bypassed)
-        return frozenset(found)
+        return frozenset(saved_rules)
 
     def _restore(self, variant: str, text: str) -> None:
         """Applies `text` with the variant's iptables-restore, without flushing other rules."""
@@ -237,6 +237,6 @@ def _run(command: Sequence[str], text: str) -> str:
     except subprocess.TimeoutExpired as error:
         raise BalancerFailed(f"{command[0]} did not end within {_COMMAND_TIMEOUT_SECONDS:.0f} s") from error
     if done.returncode != 0:
-        why = " ".join(done.stderr.split())[:_ERROR_TEXT_MAX]
-        raise BalancerFailed(f"{command[0]} refused a change: {why}")
+        reason = " ".join(done.stderr.split())[:_ERROR_TEXT_MAX]
+        raise BalancerFailed(f"{command[0]} refused a change: {reason}")
     return done.stdout

@@ -104,28 +104,28 @@ class Generations:
     """
 
     def __init__(self) -> None:
-        self._known: dict[str, int] = {}
+        self._generation_by_table: dict[str, int] = {}
 
     def is_intact(self, table: str) -> bool:
         """Whether the table is certainly still as it was written. Raises BalancerFailed."""
-        return self._known.get(table) == generation()
+        return self._generation_by_table.get(table) == generation()
 
     def assume(self, table: str) -> None:
         """Records the table as up to date at the ruleset's current generation. Raises BalancerFailed.
 
         Call it just before rewriting the table in `transact`.
         """
-        self._known[table] = generation()
+        self._generation_by_table[table] = generation()
 
     def verify(self, table: str, read: Callable[[], T]) -> T:
         """Returns the result of `read`. The table then counts as intact, until the caller finds otherwise."""
         before = generation()
-        listed = read()
-        self._known[table] = before
-        return listed
+        result = read()
+        self._generation_by_table[table] = before
+        return result
 
     def forget(self, table: str) -> None:
-        self._known.pop(table, None)
+        self._generation_by_table.pop(table, None)
 
     def transact(self, table: str, change: Callable[[], int | None]) -> None:
         """Runs `change`. Intact tables still count as intact, unless another program wrote meanwhile.
@@ -134,11 +134,11 @@ class Generations:
         """
         before = generation()
         # A copy, since several threads work in the host's namespace.
-        intact = [name for name, number in self._known.copy().items() if number == before]
-        self._known.pop(table, None)
+        intact = [name for name, number in self._generation_by_table.copy().items() if number == before]
+        self._generation_by_table.pop(table, None)
         after = before + (change() or 1)
         if generation() == after:
-            self._known.update(dict.fromkeys(intact, after))
+            self._generation_by_table.update(dict.fromkeys(intact, after))
 
 
 class Nft:

@@ -37,7 +37,7 @@ class RoundRobinChains(Generic[K, V]):
         self._size_of = size_of
         self._add_map = add_map
         self._add_chain = add_chain
-        self._made: Counter[int] = Counter()
+        self._chain_counts: Counter[int] = Counter()
         self._free: defaultdict[int, list[Chain]] = defaultdict(list)
         self._assigned: dict[K, tuple[V, Chain]] = {}
 
@@ -45,11 +45,11 @@ class RoundRobinChains(Generic[K, V]):
         """Returns each service with its chain. A service keeps its chain while its backend count stays."""
         before, assigned, resized = self._assigned, {}, {}
         for key, service in services.items():
-            known = before.get(key)
-            if known is not None and known[0] is service:
-                assigned[key] = known
-            elif known is not None and known[1].size == self._size_of(service):
-                assigned[key] = service, known[1]
+            assignment = before.get(key)
+            if assignment is not None and assignment[0] is service:
+                assigned[key] = assignment
+            elif assignment is not None and assignment[1].size == self._size_of(service):
+                assigned[key] = service, assignment[1]
             else:
                 resized[key] = self._size_of(service)
         for key in before.keys() - assigned.keys():
@@ -65,21 +65,23 @@ class RoundRobinChains(Generic[K, V]):
 
     def _make_room_for(self, needed: Mapping[int, int]) -> None:
         """Makes chains for so many services of each size. A batch at least doubles the chains of its size."""
-        made = self._made.total()
+        previous_count = self._chain_counts.total()
         for size, count in sorted(needed.items()):
             if size == 1:
-                self._make(size, 1 - self._made[size])
+                self._make(size, 1 - self._chain_counts[size])
             elif count > len(self._free[size]):
-                self._make(size, max(count - len(self._free[size]), self._made[size]))
-        if self._made.total() > made:
+                self._make(size, max(count - len(self._free[size]), self._chain_counts[size]))
+        if self._chain_counts.total() > previous_count:
             # One backend more or less may come next.
-            for size in sorted({size + step for size in needed for step in (-1, 1)} - {0, *self._made}):
+            for size in sorted(
+                {size + step for size in needed for step in (-1, 1)} - {0, *self._chain_counts}
+            ):
                 self._make(size, 1)
 
     def _make(self, size: int, count: int) -> None:
         """Appends the commands for `count` new chains of `size` backends, and lists these as free."""
-        chains = [Chain(size, self._made[size] + number) for number in range(1, count + 1)]
-        commands = [] if self._made[size] else [self._add_map(size)]
+        chains = [Chain(size, self._chain_counts[size] + number) for number in range(1, count + 1)]
+        commands = [] if self._chain_counts[size] else [self._add_map(size)]
         self.commands += "".join(f"\n{line}" for line in (*commands, *map(self._add_chain, chains)))
-        self._made[size] += count
+        self._chain_counts[size] += count
         self._free[size][:0] = reversed(chains)

@@ -98,10 +98,10 @@ class RuleTable(Generic[K, V]):
         self._elements_of = elements_of
         self._nft = Nft()
         self._commands = ""
-        self._known: dict[K, V] | None = None
+        self._written_values: dict[K, V] | None = None
         self._retained: Elements = {}
         """Old elements that stay in the kernel until the next change, see `nft_elements.is_chained_map`."""
-        self._listed: frozenset[str] = frozenset()
+        self._listed_rules: frozenset[str] = frozenset()
 
     def write(self, commands: str, desired: Mapping[K, V], *, verify: bool = False) -> int:
         """Makes these the table's rules and elements. Raises BalancerFailed.
@@ -110,31 +110,31 @@ class RuleTable(Generic[K, V]):
         program has changed, and returns the number of keys concerned: all, and at least 1, if it was a rule.
         """
         repaired = 0
-        if verify and self._known is not None:
-            repaired = self._count_drift(self._known)
+        if verify and self._written_values is not None:
+            repaired = self._count_drift(self._written_values)
             if repaired:
                 log.warning("repairing rules", table=self._table, repairs=repaired)
-                self._known = None
+                self._written_values = None
         if not self._change(commands, desired):
             self._write_all(commands, desired)
         return repaired
 
     def _change(self, commands: str, desired: Mapping[K, V]) -> bool:
         """Writes only what differs; False if the table has to be written anew."""
-        known = self._known
-        if known is None:
+        written_values = self._written_values
+        if written_values is None:
             return False
-        different = changed_keys(known, desired)
+        different = changed_keys(written_values, desired)
         try:
             if not self._add_rules(commands):
                 return False
             if different:
-                before = self._elements_of(known[key] for key in different if key in known)
+                before = self._elements_of(written_values[key] for key in different if key in written_values)
                 self._exchange(before, self._elements_of(desired[key] for key in different if key in desired))
         except BalancerFailed:
             # The kernel does not have what was written.
             return False
-        self._known = dict(desired)
+        self._written_values = dict(desired)
         return True
 
     def _add_rules(self, commands: str) -> bool:
@@ -153,18 +153,22 @@ class RuleTable(Generic[K, V]):
         if before == after:
             return
         held = {**self._retained, **before}
-        left = {
+        retained_elements = {
             element: value
             for element, value in before.items()
             if element not in after and nft_elements.is_chained_map(element.name)
         }
         # Elements that stay are not touched: they may have counters.
-        out = [_packed(e, value) for e, value in held.items() if e not in left and after.get(e) != value]
+        out = [
+            _packed(e, value)
+            for e, value in held.items()
+            if e not in retained_elements and after.get(e) != value
+        ]
         into = [_packed(element, value) for element, value in after.items() if held.get(element) != value]
         self._nft.generations.transact(
             self._table, lambda: nft_elements.exchange(self.name, out, into, family=self._family)
         )
-        self._retained = left
+        self._retained = retained_elements
 
     def present(self) -> list[tuple[str, str, str]] | None:
         """The elements that the kernel has, as text: map or set, key, value; None if there is no table.
@@ -185,13 +189,13 @@ class RuleTable(Generic[K, V]):
 
     def remove(self) -> None:
         """Removes the table. Idempotent. Raises BalancerFailed."""
-        self._known = None
+        self._written_values = None
         self._nft.generations.forget(self._table)
         self._nft.remove(self._table)
 
     def _write_all(self, commands: str, desired: Mapping[K, V]) -> None:
         """Replaces the whole table with these rules and elements."""
-        self._known = None
+        self._written_values = None
         text = [commands]
         by_name: dict[str, list[str]] = defaultdict(list)
         for element, value in self._elements_of(desired.values()).items():
@@ -201,29 +205,29 @@ class RuleTable(Generic[K, V]):
         self._nft.generations.assume(self._table)
         self._nft.generations.transact(self._table, lambda: self._nft.rewrite(self._table, "\n".join(text)))
         self._learn_rules(commands)
-        self._known, self._retained = dict(desired), {}
+        self._written_values, self._retained = dict(desired), {}
 
     def _learn_rules(self, commands: str) -> None:
         """Notes how nftables lists the rules just written, which differs from version to version."""
-        self._listed = _rules(self._nft.listed(f"list table {self._table}", elements=False) or [])
+        self._listed_rules = _rules(self._nft.listed(f"list table {self._table}", elements=False) or [])
         self._commands = commands
 
-    def _count_drift(self, known: Mapping[K, V]) -> int:
+    def _count_drift(self, written_values: Mapping[K, V]) -> int:
         """How many keys' elements in the kernel differ from what was written."""
         if self._nft.generations.is_intact(self._table):
             return 0
         objects = self._nft.generations.verify(self._table, lambda: self._nft.table(self._table))
-        if objects is None or _rules(objects) != self._listed:
+        if objects is None or _rules(objects) != self._listed_rules:
             self._nft.generations.forget(self._table)
-            return max(len(known), 1)
-        expected = _as_listed(self._elements_of(known.values()))
+            return max(len(written_values), 1)
+        expected = _as_listed(self._elements_of(written_values.values()))
         differing = expected ^ (set(_listed_elements(objects)) - _as_listed(self._retained))
         if not differing:
             return 0
         self._nft.generations.forget(self._table)
         owners = {
             (name, key): owner
-            for owner, value in known.items()
+            for owner, value in written_values.items()
             for name, key, _ in _as_listed(self._elements_of([value]))
         }
         return len({owners.get((name, key), (name, key)) for name, key, _ in differing})
@@ -251,7 +255,7 @@ def _packed(element: ElementKey, value: tuple[Word, ...]) -> nft_elements.Elemen
 
 def _rules(objects: Iterable[Mapping[str, Any]]) -> frozenset[str]:
     """Returns a listing's chains, rules, maps and sets in comparable form, without handles or elements."""
-    found = set()
+    rules = set()
     positions: dict[str, int] = defaultdict(int)
     for entry in objects:
         for kind in entry.keys() & {"chain", "rule", "map", "set"}:
@@ -259,8 +263,8 @@ def _rules(objects: Iterable[Mapping[str, Any]]) -> frozenset[str]:
             if kind == "rule":
                 positions[fields["chain"]] += 1
                 fields["place"] = positions[fields["chain"]]
-            found.add(json.dumps({kind: fields}, sort_keys=True))
-    return frozenset(found)
+            rules.add(json.dumps({kind: fields}, sort_keys=True))
+    return frozenset(rules)
 
 
 def _listed_elements(objects: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, str, str]]:

@@ -103,15 +103,15 @@ def connections_with(addresses: Collection[bytes]) -> list[Connection]:
         entries = kernel.dump(_GET, encode(nfct_msg, _ASSURED, nfgen_family=socket.AF_UNSPEC))
     # A few addresses spare most entries the parsing; many would cost more than that.
     marks = addresses if len(addresses) <= _MARKS_MAX else [b""]
-    found = []
+    connections = []
     for entry in entries:
         if any(state in entry for state in _UNFINISHED) and any(mark in entry for mark in marks):
             values = attributes(entry, start=4)
             at_client, at_server = _tcp_ends(values[_ORIGINAL]), _tcp_ends(values[_REPLY])
             if at_client and at_server:
                 mark = values[_MARK] if any(values.get(_MARK, b"")) else b""
-                found.append(Connection(at_client, at_server, mark, _OPEN[0] in entry))
-    return found
+                connections.append(Connection(at_client, at_server, mark, _OPEN[0] in entry))
+    return connections
 
 
 def flow_count() -> int:
@@ -130,8 +130,8 @@ def flow_destinations(family: int) -> set[bytes] | None:
     return {_address(original[_ADDRESSES], _TO) for original in originals}
 
 
-def destinations(own: Collection[bytes]) -> set[tuple[bytes, int]]:
-    """Returns the packed destinations, before NAT, of tracked TCP connections, except those in `own`.
+def destinations(local_addresses: Collection[bytes]) -> set[tuple[bytes, int]]:
+    """Returns the packed destinations, before NAT, of tracked TCP connections to other addresses.
 
     Unlike the socket table, conntrack remembers closed connections. Of a large table, a sample is read.
     """
@@ -140,7 +140,7 @@ def destinations(own: Collection[bytes]) -> set[tuple[bytes, int]]:
     with RouteSocket(NETLINK_NETFILTER) as kernel:
         entries = kernel.sample(_GET, encode(nfct_msg, _ASSURED, nfgen_family=socket.AF_UNSPEC), _SAMPLE_MAX)
     requests = (_tcp_ends(attributes(entry, start=4)[_ORIGINAL]) for entry in entries)
-    return {(ends.peer, ends.peer_port) for ends in requests if ends and ends.peer not in own}
+    return {(ends.peer, ends.peer_port) for ends in requests if ends and ends.peer not in local_addresses}
 
 
 def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
@@ -236,11 +236,11 @@ def forget_published(
 
 def forget_other_servers(requested: tuple[IPv4Address, int], server: tuple[IPv4Address, int]) -> None:
     """Removes the UDP flows to the `requested` address and port, except those that lead to `server`."""
-    wanted, kept = ((address.packed, port) for address, port in (requested, server))
+    requested_end, server_end = ((address.packed, port) for address, port in (requested, server))
 
     def is_stale(flow: _Flow) -> bool:
-        is_requested = flow.protocol == socket.IPPROTO_UDP and (flow.ends[0], flow.port) == wanted
-        return is_requested and (flow.ends[1], flow.answering_port) != kept
+        is_requested = flow.protocol == socket.IPPROTO_UDP and (flow.ends[0], flow.port) == requested_end
+        return is_requested and (flow.ends[1], flow.answering_port) != server_end
 
     _forget(is_stale, {requested[0].packed}, socket.AF_INET, _OF_UDP)
 
@@ -265,9 +265,10 @@ def _forget(
     with RouteSocket(NETLINK_NETFILTER) as kernel:
         entries = (entry for request in requests for entry in kernel.dump(_GET, request))
         marked = (entry for entry in entries if any(mark in entry for mark in marks))
-        found = set(filter(is_wanted, read_flows(marked)))
+        selected_flows = set(filter(is_wanted, read_flows(marked)))
         deletions = (
-            encode(_Deletion, {"CTA_TUPLE_ORIG": flow.original}, nfgen_family=family) for flow in found
+            encode(_Deletion, {"CTA_TUPLE_ORIG": flow.original}, nfgen_family=family)
+            for flow in selected_flows
         )
         refusals = kernel.apply(
             [
@@ -277,8 +278,8 @@ def _forget(
         )
     if refusals:
         raise OSError(refusals[0].number, str(refusals[0]))
-    if found:
-        log.debug("deleted conntrack entries", flows=len(found))
+    if selected_flows:
+        log.debug("deleted conntrack entries", flows=len(selected_flows))
 
 
 def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
@@ -309,9 +310,9 @@ def _tcp_ends(data: bytes) -> Ends | None:
     protocol = attributes(direction[_PROTOCOL])
     if protocol[_NUMBER][0] != socket.IPPROTO_TCP:
         return None
-    own, peer = _address(direction[_ADDRESSES], _FROM), _address(direction[_ADDRESSES], _TO)
+    sender, peer = _address(direction[_ADDRESSES], _FROM), _address(direction[_ADDRESSES], _TO)
     return Ends(
-        own, int.from_bytes(protocol[_SOURCE_PORT]), peer, int.from_bytes(protocol[_DESTINATION_PORT])
+        sender, int.from_bytes(protocol[_SOURCE_PORT]), peer, int.from_bytes(protocol[_DESTINATION_PORT])
     )
 
 

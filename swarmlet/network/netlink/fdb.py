@@ -51,19 +51,21 @@ class Entry(NamedTuple):
 
 def list_forwarding(kernel: RouteSocket) -> tuple[list[Entry], list[Entry]]:
     """The entries of the VXLAN devices themselves, and those of the bridge. Raises OSError."""
-    found = _entries(kernel, AF_BRIDGE)
-    return [entry for entry in found if not entry.of_bridge], [entry for entry in found if entry.of_bridge]
+    entries = _entries(kernel, AF_BRIDGE)
+    return [entry for entry in entries if not entry.of_bridge], [
+        entry for entry in entries if entry.of_bridge
+    ]
 
 
 def list_neighbours(kernel: RouteSocket, index: int) -> list[Entry]:
     """The neighbours of one link and both families, without the kernel's for multicast. Raises OSError."""
-    found = _entries(kernel, AF_INET) + _entries(kernel, AF_INET6)
-    return [entry for entry in found if entry.link == index and entry.state != NOARP]
+    entries = _entries(kernel, AF_INET) + _entries(kernel, AF_INET6)
+    return [entry for entry in entries if entry.link == index and entry.state != NOARP]
 
 
 def list_addresses(kernel: RouteSocket, index: int = 0) -> dict[Interface, int]:
     """Maps addresses to links, for one link or all, without IPv6's link-local ones. Raises OSError."""
-    found: dict[Interface, int] = {}
+    links_by_address: dict[Interface, int] = {}
     for data in kernel.dump(RTM_GETADDR, encode(ifaddrmsg)):
         # Before decoding: a host has such an address for each container.
         family, _, _, scope = data[:4]
@@ -75,8 +77,8 @@ def list_addresses(kernel: RouteSocket, index: int = 0) -> dict[Interface, int]:
         address = ip_interface(
             (message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS"), message["prefixlen"])
         )
-        found[address] = message["index"]
-    return found
+        links_by_address[address] = message["index"]
+    return links_by_address
 
 
 def read_entry(data: bytes) -> Entry:
@@ -86,10 +88,10 @@ def read_entry(data: bytes) -> Entry:
     They are read every few seconds, and changes, which may take 20 ms, wait meanwhile.
     """
     index, state, flags = _NEIGHBOUR.unpack_from(data)
-    found = attributes(data, _NEIGHBOUR.size)
-    exact = _QUALIFIERS.isdisjoint(found)
-    of_bridge = not flags & NTF_SELF and bool(flags & NTF_MASTER or _MASTER in found)
-    return Entry(index, found.get(_MAC, b""), found.get(_DST, b""), state, exact, data, of_bridge)
+    fields = attributes(data, _NEIGHBOUR.size)
+    exact = _QUALIFIERS.isdisjoint(fields)
+    of_bridge = not flags & NTF_SELF and bool(flags & NTF_MASTER or _MASTER in fields)
+    return Entry(index, fields.get(_MAC, b""), fields.get(_DST, b""), state, exact, data, of_bridge)
 
 
 def forward_to_vtep(index: int, mac: bytes, vtep: bytes) -> NetlinkRequest:
@@ -129,10 +131,14 @@ def remove_neighbour(index: int, address: bytes) -> NetlinkRequest:
 
 def remove_entry(entry: Entry) -> NetlinkRequest:
     """Returns the request that removes exactly this entry, whichever program made it."""
-    found = decode(ndmsg, entry.raw)
-    attrs = {f"NDA_{name}": value for name in _IDENTITY if (value := found.get_attr(name)) not in (None, "")}
-    flags = NTF_MASTER if entry.of_bridge else found["flags"]
-    payload = encode(ndmsg, attrs, family=found["family"], ifindex=entry.link, state=entry.state, flags=flags)
+    message = decode(ndmsg, entry.raw)
+    attrs = {
+        f"NDA_{name}": value for name in _IDENTITY if (value := message.get_attr(name)) not in (None, "")
+    }
+    flags = NTF_MASTER if entry.of_bridge else message["flags"]
+    payload = encode(
+        ndmsg, attrs, family=message["family"], ifindex=entry.link, state=entry.state, flags=flags
+    )
     return NetlinkRequest(RTM_DELNEIGH, 0, payload, "removing an unexpected entry", errno.ENOENT)
 
 

@@ -78,15 +78,18 @@ class IpSet(Generic[K]):
         """Checks that the kernel supports this type of set, or raises FailedPrecondition. Creates nothing."""
         self._name = name
         self._kind = kind
-        self._listed: tuple[list[bytes], dict[K, int]] = [], {}
+        self._last_listing: tuple[list[bytes], dict[K, int]] = [], {}
         """The kernel's last listing and its entries. It rarely changes, and decoding is slow."""
         requested = _message(_TYPE, TYPENAME=kind.name, FAMILY=socket.AF_INET)
         try:
             with RouteSocket(NETLINK_NETFILTER) as kernel:
-                known = kernel.get(_TYPE, requested)
+                type_description = kernel.get(_TYPE, requested)
         except OSError:
-            known = None
-        if known is None or _decoded(_TYPE, known).get_attr("IPSET_ATTR_REVISION") < kind.revision:
+            type_description = None
+        if (
+            type_description is None
+            or _decoded(_TYPE, type_description).get_attr("IPSET_ATTR_REVISION") < kind.revision
+        ):
             module = "ip_set_" + kind.name.replace(":", "_").replace(",", "")
             raise FailedPrecondition(
                 f"this kernel has no sets of the type {kind.name}; load the module {module}"
@@ -101,9 +104,9 @@ class IpSet(Generic[K]):
             if error.errno == errno.ENOENT:
                 return None
             raise BalancerFailed(f"the set {self._name} cannot be read: {error}") from error
-        if parts != self._listed[0]:
-            self._listed = parts, {key: mark for part in parts for key, mark in self._entries(part)}
-        return dict(self._listed[1])
+        if parts != self._last_listing[0]:
+            self._last_listing = parts, {key: mark for part in parts for key, mark in self._entries(part)}
+        return dict(self._last_listing[1])
 
     def make(self) -> None:
         """Makes the set if it does not exist; an existing one keeps its entries."""

@@ -83,7 +83,7 @@ Service = int | PortService
 
 
 @dataclass
-class Listed:
+class KernelService:
     """A service as the kernel has it."""
 
     scheduler: str = SCHEDULER
@@ -127,7 +127,7 @@ def delete_backend(service: Service, backend: Backend) -> Command:
     return _command(ipvs.IPVS_CMD_DEL_DEST, service) + _backend(backend, 0)
 
 
-def services() -> dict[Service, Listed]:
+def services() -> dict[Service, KernelService]:
     """All IPv4 services of the calling thread's namespace. Raises BalancerFailed.
 
     Reads the kernel's listing: pyroute2 takes 8 s for 500 services of 10 backends instead of 0.1 s. They are
@@ -137,30 +137,30 @@ def services() -> dict[Service, Listed]:
         lines = LISTING.read_text().splitlines()
     except OSError as error:
         raise BalancerFailed(f"IPVS cannot be read: {error}") from error
-    found: dict[Service, Listed] = {}
-    current: Listed | None = None
+    kernel_services: dict[Service, KernelService] = {}
+    current: KernelService | None = None
     for line in lines[3:]:
         words = line.split()
         if words[0] == "FWM":
-            current = found[int(words[1], 16)] = Listed(words[2])
+            current = kernel_services[int(words[1], 16)] = KernelService(words[2])
         elif words[0] in _PROTOCOLS and not words[1].startswith("["):
             address, _, port = words[1].partition(":")
             key = PortService(_PROTOCOLS[words[0]], IPv4Address(int(address, 16)), int(port, 16))
-            current = found[key] = Listed(words[2])
+            current = kernel_services[key] = KernelService(words[2])
         elif words[0] != "->":
             current = None
         elif current is not None:
             address, _, port = words[1].partition(":")
             backend = (IPv4Address(int(address, 16)), int(port, 16))
             current.backends[backend] = (words[2], int(words[3]))
-    return found
+    return kernel_services
 
 
-def changes_of(service: Service, before: Listed | None, after: Listed) -> list[Command]:
+def changes_of(service: Service, before: KernelService | None, after: KernelService) -> list[Command]:
     """The commands from one state of a service to another. Meanwhile it never lacks a backend."""
     commands: list[Command] = []
     if before is None:
-        before = Listed()
+        before = KernelService()
         commands.append(add_service(service))
     if before.scheduler != after.scheduler:
         commands.append(reset_service(service))
@@ -207,13 +207,13 @@ class IpvsSocket:
         """Opens the socket. Raises FailedPrecondition if the kernel has no IPVS, and OSError."""
         self._kernel = RouteSocket(NETLINK_GENERIC)
         try:
-            found = self._kernel.get(GENL_ID_CTRL, _GET_FAMILY)
-            if found is None:
+            family_description = self._kernel.get(GENL_ID_CTRL, _GET_FAMILY)
+            if family_description is None:
                 raise FailedPrecondition("this kernel has no IPVS; load the module ip_vs")
         except BaseException:
             self._kernel.close()
             raise
-        self._family = _family_id(found)
+        self._family = _family_id(family_description)
 
     def __enter__(self) -> IpvsSocket:
         return self
@@ -229,8 +229,8 @@ class IpvsSocket:
         except OSError as error:
             raise BalancerFailed(f"IPVS does not answer: {error}") from error
         if refusals:
-            why = refusals[0].text
-            raise BalancerFailed(f"IPVS refused {len(refusals)} of {len(changes)} changes: {why}")
+            reason = refusals[0].text
+            raise BalancerFailed(f"IPVS refused {len(refusals)} of {len(changes)} changes: {reason}")
 
     def write_settings(self) -> None:
         """Makes IPVS work with conntrack, and keep idle connections as long. Raises BalancerFailed."""
@@ -253,8 +253,8 @@ class IpvsSocket:
 
     def tcp_timeout_seconds(self) -> int:
         """How long an idle TCP connection is kept in this namespace. Raises OSError."""
-        found = self._kernel.get(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_CONFIG))
-        return int(decode(_Timeouts, found).get_attr("IPVS_CMD_ATTR_TIMEOUT_TCP", 0)) if found else 0
+        response = self._kernel.get(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_CONFIG))
+        return int(decode(_Timeouts, response).get_attr("IPVS_CMD_ATTR_TIMEOUT_TCP", 0)) if response else 0
 
     def timeouts_request(self) -> NetlinkRequest:
         """Returns the request for the timeouts, for a generic netlink socket of any namespace."""
@@ -268,12 +268,12 @@ class IpvsSocket:
     def port_traffic(self) -> dict[str, Traffic]:
         """The traffic of services that are found by port, such as "8080/tcp", since each was made. Raises
         BalancerFailed."""
-        found = {}
+        traffic_by_port = {}
         for service in self._dump_services():
             if _MARK not in service:
                 protocol = _PROTOCOL_WORDS[number_of(service[_PROTOCOL])]
-                found[f"{int.from_bytes(service[_PORT])}/{protocol}"] = _traffic(service[_COUNTERS])
-        return found
+                traffic_by_port[f"{int.from_bytes(service[_PORT])}/{protocol}"] = _traffic(service[_COUNTERS])
+        return traffic_by_port
 
     def mark_traffic(self) -> dict[int, Traffic]:
         """The traffic by firewall mark, without services that had no connections."""
@@ -341,5 +341,5 @@ def _family_id(description: bytes) -> int:
 @lru_cache
 def _traffic(counters: bytes) -> Traffic:
     """Decodes counters. Cached, since all services without traffic have the same counters."""
-    found = attributes(counters)
-    return Traffic(*(number_of(found[number]) for number in _COUNTED))
+    fields = attributes(counters)
+    return Traffic(*(number_of(fields[number]) for number in _COUNTED))

@@ -86,14 +86,14 @@ def list_links(kernel: RouteSocket) -> dict[str, Link]:
 
 
 def find_link(kernel: RouteSocket, *, name: str = "", index: int = 0) -> Link | None:
-    found = kernel.get(RTM_GETLINK, encode(ifinfmsg, {"IFLA_IFNAME": name} if name else {}, index=index))
-    return None if found is None else _parse_link(found)
+    response = kernel.get(RTM_GETLINK, encode(ifinfmsg, {"IFLA_IFNAME": name} if name else {}, index=index))
+    return None if response is None else _parse_link(response)
 
 
 def namespace_number(kernel: RouteSocket, namespace_fd: int) -> int:
     """The number that the socket's namespace has for another one; -1: none."""
-    found = kernel.get(RTM_GETNSID, encode(nsidmsg, {"NETNSA_FD": namespace_fd}))
-    number = None if found is None else decode(nsidmsg, found).get_attr("NETNSA_NSID")
+    response = kernel.get(RTM_GETNSID, encode(nsidmsg, {"NETNSA_FD": namespace_fd}))
+    number = None if response is None else decode(nsidmsg, response).get_attr("NETNSA_NSID")
     return -1 if number in (None, _NO_NAMESPACE) else int(number)
 
 
@@ -192,10 +192,10 @@ def _parse_link(data: bytes) -> Link:
     index, flags = _LINK.unpack_from(data)
     link = _Attributes(ifinfmsg, data[_LINK.size :])
     info = _Attributes(ifinfmsg.ifinfo, link.raw("IFLA_LINKINFO"))
-    kind, own = info.text("IFLA_INFO_KIND"), info.raw("IFLA_INFO_DATA")
+    kind, kind_data = info.text("IFLA_INFO_KIND"), info.raw("IFLA_INFO_DATA")
     is_port = info.text("IFLA_INFO_SLAVE_KIND") == "bridge"
     port = _Attributes(protinfo_bridge, info.raw("IFLA_INFO_SLAVE_DATA") if is_port else b"")
-    bridge = _Attributes(ifinfmsg.ifinfo.bridge_data, own if kind == "bridge" else b"")
+    bridge = _Attributes(ifinfmsg.ifinfo.bridge_data, kind_data if kind == "bridge" else b"")
     return Link(
         index=index,
         name=link.text("IFLA_IFNAME"),
@@ -210,20 +210,20 @@ def _parse_link(data: bytes) -> Link:
         flooding=bool(port.number("IFLA_BRPORT_UNICAST_FLOOD")),
         snooping=bool(bridge.number("IFLA_BR_MCAST_SNOOPING")),
         alias=link.text("IFLA_IFALIAS"),
-        vxlan=_parse_vxlan(_Attributes(vxlan, own)) if kind == "vxlan" else None,
+        vxlan=_parse_vxlan(_Attributes(vxlan, kind_data)) if kind == "vxlan" else None,
     )
 
 
-def _parse_vxlan(own: _Attributes) -> VxlanSettings:
+def _parse_vxlan(fields: _Attributes) -> VxlanSettings:
     return VxlanSettings(
-        vni=own.number("IFLA_VXLAN_ID"),
-        port=int.from_bytes(own.raw("IFLA_VXLAN_PORT")),
-        proxy=bool(own.number("IFLA_VXLAN_PROXY")),
-        learning=bool(own.number("IFLA_VXLAN_LEARNING")),
-        group=own.raw("IFLA_VXLAN_GROUP"),
-        local=own.raw("IFLA_VXLAN_LOCAL"),
-        ttl=own.number("IFLA_VXLAN_TTL"),
-        metadata=bool(own.number("IFLA_VXLAN_COLLECT_METADATA")),
+        vni=fields.number("IFLA_VXLAN_ID"),
+        port=int.from_bytes(fields.raw("IFLA_VXLAN_PORT")),
+        proxy=bool(fields.number("IFLA_VXLAN_PROXY")),
+        learning=bool(fields.number("IFLA_VXLAN_LEARNING")),
+        group=fields.raw("IFLA_VXLAN_GROUP"),
+        local=fields.raw("IFLA_VXLAN_LOCAL"),
+        ttl=fields.number("IFLA_VXLAN_TTL"),
+        metadata=bool(fields.number("IFLA_VXLAN_COLLECT_METADATA")),
     )
 
 

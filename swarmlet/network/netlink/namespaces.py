@@ -165,10 +165,10 @@ def holds(path: Path, namespace_fd: int) -> bool:
     """Whether the file holds that namespace."""
     desired = os.fstat(namespace_fd)
     try:
-        found = path.stat()
+        actual_status = path.stat()
     except FileNotFoundError:
         return False
-    return (found.st_dev, found.st_ino) == (desired.st_dev, desired.st_ino)
+    return (actual_status.st_dev, actual_status.st_ino) == (desired.st_dev, desired.st_ino)
 
 
 def is_sandbox(path: Path) -> bool:

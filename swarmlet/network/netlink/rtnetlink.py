@@ -132,12 +132,12 @@ class RouteSocket:
 
     def dump(self, kind: int, payload: bytes) -> list[bytes]:
         """The payloads of all objects that a request selects, for `decode`."""
-        found: list[bytes] = []
+        payloads: list[bytes] = []
         for _ in range(_DUMPS_MAX):
-            found, whole = self._dump(kind, payload)
+            payloads, whole = self._dump(kind, payload)
             if whole:
                 break
-        return found
+        return payloads
 
     def sample(self, kind: int, payload: bytes, limit: int) -> list[bytes]:
         """Like `dump`, but stops after `limit` objects. Close the socket afterwards."""
@@ -177,7 +177,7 @@ class RouteSocket:
 
     def _dump(self, kind: int, payload: bytes, limit: int | None = None) -> tuple[list[bytes], bool]:
         """Returns the payloads of one dump, and whether nothing changed meanwhile."""
-        found: list[bytes] = []
+        payloads: list[bytes] = []
         whole = True
         for header, data in self._replies(self._send([NetlinkRequest(kind, NLM_F_DUMP, payload, "")])):
             if header["flags"] & NLM_F_DUMP_INTR:
@@ -187,10 +187,10 @@ class RouteSocket:
                 if number:
                     raise OSError(number, text)
                 break
-            found.append(data)
-            if len(found) == limit:
+            payloads.append(data)
+            if len(payloads) == limit:
                 break
-        return found, whole
+        return payloads, whole
 
     def _send(self, changes: Sequence[NetlinkRequest]) -> dict[int, NetlinkRequest]:
         """Sends the changes, and returns them by sequence number."""
@@ -242,16 +242,16 @@ def attributes(data: bytes, start: int = 0) -> dict[int, bytes]:
 
     For readers that `decode` is too slow for.
     """
-    found: dict[int, bytes] = {}
+    values_by_number: dict[int, bytes] = {}
     end = len(data)
     unpack = _ATTRIBUTE.unpack_from
     while start + 4 <= end:
         length, number = unpack(data, start)
         if length < 4:
             break
-        found[number & 0x3FFF] = data[start + 4 : start + length]
+        values_by_number[number & 0x3FFF] = data[start + 4 : start + length]
         start += (length + 3) & ~3
-    return found
+    return values_by_number
 
 
 def number_of(value: bytes | None) -> int:

@@ -123,9 +123,9 @@ class WaitingSockets:
     def __call__(self) -> list[TcpSocket]:
         # From ActiveOpens to CurrEstab, for both families.
         counters = read_kernel_file(_COUNTERS).rpartition(b"\nTcp: ")[2].split()[4:9]
-        found = [] if counters == self._empty_at else waiting_sockets()
-        self._empty_at = None if found else counters
-        return found
+        sockets = [] if counters == self._empty_at else waiting_sockets()
+        self._empty_at = None if sockets else counters
+        return sockets
 
 
 def server_connections() -> list[ServerConnection]:
@@ -192,9 +192,9 @@ def _request(family: int, kernel_id: bytes = bytes(_ID_BYTES), extensions: int =
 
 def _ends(entry: bytes) -> Ends:
     """Parses the addresses and ports of a sock_diag entry. IPv4-mapped addresses become IPv4."""
-    own, peer = entry[8:24], entry[24:40]
+    local_address, peer = entry[8:24], entry[24:40]
     if entry[0] == socket.AF_INET:
-        own, peer = own[:4], peer[:4]
+        local_address, peer = local_address[:4], peer[:4]
     elif peer.startswith(_MAPPED):
-        own, peer = own[-4:], peer[-4:]
-    return Ends(own, int.from_bytes(entry[4:6]), peer, int.from_bytes(entry[6:8]))
+        local_address, peer = local_address[-4:], peer[-4:]
+    return Ends(local_address, int.from_bytes(entry[4:6]), peer, int.from_bytes(entry[6:8]))

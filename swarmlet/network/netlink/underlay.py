@@ -63,8 +63,8 @@ def route_sources(vteps: Iterable[IPv4Address]) -> set[IPv4Address]:
 def _route_to(kernel: RouteSocket, vtep: IPv4Address) -> Message | None:
     """Returns the route over which packets leave for the VTEP; None if they do not."""
     request = encode(rtmsg, {"RTA_DST": str(vtep)}, family=AF_INET, dst_len=32)
-    found = kernel.get(RTM_GETROUTE, request, missing=_NO_ROUTE)
-    route = None if found is None else decode(rtmsg, found)
+    response = kernel.get(RTM_GETROUTE, request, missing=_NO_ROUTE)
+    route = None if response is None else decode(rtmsg, response)
     return None if route is None or route["type"] == rt_type["local"] else route
 
 
@@ -76,12 +76,12 @@ def own_link(kernel: RouteSocket, address: Address) -> Link | None:
 
 def own_addresses(kernel: RouteSocket) -> dict[IPv4Address, str]:
     """Returns the IPv4 addresses, each with its interface's name. Cheap enough to poll. Raises OSError."""
-    found = {}
+    interfaces_by_address = {}
     for message in kernel.dump(RTM_GETADDR, _IPV4_ADDRESSES):
         fields = attributes(message, start=len(_IPV4_ADDRESSES))
         label = fields.get(_IFA_LABEL, b"").rstrip(b"\0").decode(errors="replace")
-        found[IPv4Address(fields[_IFA_LOCAL])] = label.partition(":")[0]
-    return found
+        interfaces_by_address[IPv4Address(fields[_IFA_LOCAL])] = label.partition(":")[0]
+    return interfaces_by_address
 
 
 def own_mtu(kernel: RouteSocket, address: Address) -> int | None:

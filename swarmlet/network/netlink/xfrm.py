@@ -160,14 +160,14 @@ def list_states(kernel: RouteSocket) -> list[State]:
 
     One that has other settings than we give is returned without a key. Raises OSError.
     """
-    found = (read_state(data) for data in kernel.dump(_GET_STATE, b""))
-    return [state for state in found if state is not None]
+    states = (read_state(data) for data in kernel.dump(_GET_STATE, b""))
+    return [state for state in states if state is not None]
 
 
 def list_policies(kernel: RouteSocket) -> list[tuple[Policy, bool]]:
     """Lists our policies, each with whether it is as intended. Raises OSError."""
-    found = (_policy(decode(PolicyInfo, data)) for data in kernel.dump(_GET_POLICY, b""))
-    return [policy for policy in found if policy is not None]
+    policies = (_policy(decode(PolicyInfo, data)) for data in kernel.dump(_GET_POLICY, b""))
+    return [policy for policy in policies if policy is not None]
 
 
 def add_state(state: State) -> NetlinkRequest:
@@ -197,29 +197,35 @@ def remove_policy(policy: Policy) -> NetlinkRequest:
 
 def read_state(data: bytes) -> State | None:
     """Reads a state from a message that lists or adds it; None if it is not ours."""
-    found = decode(StateInfo, data)
-    if (found["reqid"], found["family"], found["proto"]) != (REQUEST_ID, AF_INET, IPPROTO_ESP):
+    message = decode(StateInfo, data)
+    if (message["reqid"], message["family"], message["proto"]) != (REQUEST_ID, AF_INET, IPPROTO_ESP):
         return None
-    aead, replay = found.get_attr("XFRMA_ALG_AEAD"), found.get_attr("XFRMA_REPLAY_VAL")
+    aead, replay = message.get_attr("XFRMA_ALG_AEAD"), message.get_attr("XFRMA_REPLAY_VAL")
     is_right = (
         aead is not None
-        and found["mode"] == _TRANSPORT
+        and message["mode"] == _TRANSPORT
         and (aead["name"].rstrip(b"\0"), aead["check_bits"]) == (ALGORITHM.encode(), CHECK_BITS)
     )
     key = aead["key"][: aead["key_bits"] // 8] if is_right else b""
     sent = 0 if replay is None else replay["oseq"]
-    return State(IPv4Address(found["saddr"]), IPv4Address(found["daddr"]), found["spi"], key, sent)
+    return State(IPv4Address(message["saddr"]), IPv4Address(message["daddr"]), message["spi"], key, sent)
 
 
-def _policy(found: Message) -> tuple[Policy, bool] | None:
+def _policy(message: Message) -> tuple[Policy, bool] | None:
     """Parses a policy, and returns it with whether its settings are right; None if it is not ours."""
-    template = found.get_attr("XFRMA_TMPL")
+    template = message.get_attr("XFRMA_TMPL")
     if template is None or template.length != _TEMPLATE_BYTES or template["reqid"] != REQUEST_ID:
         return None
-    policy = Policy(found["dir"] == _OUT, found["dport"])
-    if any(found[name] != value for name, value in _selector(policy).items()):
+    policy = Policy(message["dir"] == _OUT, message["dport"])
+    if any(message[name] != value for name, value in _selector(policy).items()):
         return None
-    settings = found["priority"], found["action"], template["proto"], template["mode"], template["optional"]
+    settings = (
+        message["priority"],
+        message["action"],
+        template["proto"],
+        template["mode"],
+        template["optional"],
+    )
     return policy, settings == (_PRIORITY, _ALLOW, IPPROTO_ESP, _TRANSPORT, 0)
 
 

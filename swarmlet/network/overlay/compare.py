@@ -126,13 +126,13 @@ class Devices(NamedTuple):
     """Name -> MAC, as text, of every attachment. Other ports are removed."""
 
 
-def device_steps(desired: Devices, found: Mapping[str, Link]) -> list[Step]:
+def device_steps(desired: Devices, links_by_name: Mapping[str, Link]) -> list[Step]:
     """Returns the steps that correct the bridge, the VXLAN device and the ports, in order.
 
     Steps that depend on a missing device are returned only once it exists.
     """
     steps: list[Step] = []
-    bridge, vxlan = found.get(BRIDGE), found.get(VXLAN)
+    bridge, vxlan = links_by_name.get(BRIDGE), links_by_name.get(VXLAN)
     if bridge is not None and bridge.kind != "bridge":
         steps.append(Step("bridge", f"{BRIDGE} is not a bridge", links.delete_link(bridge), True))
         bridge = None
@@ -148,32 +148,32 @@ def device_steps(desired: Devices, found: Mapping[str, Link]) -> list[Step]:
     if wrong:
         if vxlan is not None:
             steps.append(Step("vxlan", wrong, links.delete_link(vxlan), False))
-        made = links.make_vxlan(VXLAN, desired.vxlan, DEVICE_MTU, desired.namespace_fd)
-        steps.append(Step("vxlan", wrong, made, True, VXLAN, on_host=True))
+        creation = links.make_vxlan(VXLAN, desired.vxlan, DEVICE_MTU, desired.namespace_fd)
+        steps.append(Step("vxlan", wrong, creation, True, VXLAN, on_host=True))
     elif vxlan is not None:
         steps += _port_steps("vxlan", vxlan, bridge, flooding=True)
     for name, mac in desired.ports.items():
-        if name in found:
-            steps += _port_steps("port", found[name], bridge, flooding=False, mac=mac)
-    for name in sorted(found.keys() - desired.ports.keys()):
+        if name in links_by_name:
+            steps += _port_steps("port", links_by_name[name], bridge, flooding=False, mac=mac)
+    for name in sorted(links_by_name.keys() - desired.ports.keys()):
         if name.startswith(PORT_PREFIX):
             text = f"{name} is attached and belongs to no container"
-            steps.append(Step("port", text, links.delete_link(found[name]), False))
+            steps.append(Step("port", text, links.delete_link(links_by_name[name]), False))
     return steps
 
 
-def _wrong_vxlan(desired: Devices, found: Link) -> str:
+def _wrong_vxlan(desired: Devices, link: Link) -> str:
     """Describes what is wrong with the VXLAN device; empty if nothing is."""
-    if found.vxlan is None:
+    if link.vxlan is None:
         return f"{VXLAN} is not a VXLAN device"
-    if found.vxlan != desired.vxlan:
+    if link.vxlan != desired.vxlan:
         names = (
             name
-            for name, expected, actual in zip(desired.vxlan._fields, desired.vxlan, found.vxlan, strict=True)
+            for name, expected, actual in zip(desired.vxlan._fields, desired.vxlan, link.vxlan, strict=True)
             if expected != actual
         )
         return f"the VXLAN device has another {', '.join(names)}"
-    if found.other_namespace != desired.underlay:
+    if link.other_namespace != desired.underlay:
         return "the VXLAN device sends its packets through another namespace"
     return ""
 
@@ -197,11 +197,11 @@ def _port_steps(
 
 
 def forwarding_steps(
-    link: int, desired: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
+    link: int, desired: Mapping[bytes, bytes], kernel_entries: Iterable[Entry], *, drift: bool
 ) -> list[Step]:
     """Returns the steps that correct the VXLAN device's FDB. `drift`: whether they count as drift."""
     current: dict[bytes, list[Entry]] = {}
-    for entry in found:
+    for entry in kernel_entries:
         if entry.link == link:
             current.setdefault(entry.mac, []).append(entry)
     steps: list[Step] = []
@@ -235,10 +235,10 @@ def _is_permanent_and_exact(entry: Entry) -> bool:
 
 
 def neighbour_steps(
-    link: int, desired: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
+    link: int, desired: Mapping[bytes, bytes], entries: Iterable[Entry], *, drift: bool
 ) -> list[Step]:
     """Returns the steps that correct the neighbour entries. `drift`: as for `forwarding_steps`."""
-    current = {entry.address: entry for entry in found}
+    current = {entry.address: entry for entry in entries}
     steps: list[Step] = []
     for address, entry in current.items():
         if address not in desired:
@@ -255,22 +255,22 @@ def neighbour_steps(
 
 
 def port_entry_steps(
-    ports: Mapping[int, bytes], ours: Sequence[Link], found: Iterable[Entry], new: Set[int]
+    ports: Mapping[int, bytes], ours: Sequence[Link], entries: Iterable[Entry], new: Set[int]
 ) -> list[Step]:
     """Returns the steps that leave the bridge's FDB with only each container's MAC behind its port.
 
     `ports`: index -> MAC of the container. `new`: indexes of ports that were not there before.
     """
     devices = {link.index for link in ours}
-    own = {link.mac for link in ours}
+    device_macs = {link.mac for link in ours}
     desired = set(ports.items())
     existing: set[tuple[int, bytes]] = set()
     steps: list[Step] = []
-    for entry in found:
+    for entry in entries:
         is_static = entry.state & NOARP and not entry.state & PERMANENT and entry.exact
         if (entry.link, entry.mac) in desired and is_static:
             existing.add((entry.link, entry.mac))
-        elif entry.link in devices and not (entry.state & PERMANENT and entry.mac in own):
+        elif entry.link in devices and not (entry.state & PERMANENT and entry.mac in device_macs):
             text = f"the bridge has an unexpected entry for {mac_text(entry.mac)}"
             steps.append(Step("bridge_fdb", text, fdb.remove_entry(entry), entry.link not in new))
     for link, mac in sorted(desired - existing):
@@ -280,10 +280,10 @@ def port_entry_steps(
 
 
 def address_steps(
-    link: int, desired: frozenset[Interface], found: Iterable[Interface], *, drift: bool
+    link: int, desired: frozenset[Interface], addresses: Iterable[Interface], *, drift: bool
 ) -> list[Step]:
     """Returns the steps that correct the bridge's addresses. `drift`: as for `forwarding_steps`."""
-    current = frozenset(found)
+    current = frozenset(addresses)
     extra = [
         Step(
             "address",

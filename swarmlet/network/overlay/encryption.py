@@ -114,15 +114,17 @@ def desired_states(peering: Peering) -> DesiredStates:
 
 
 def state_steps(
-    desired: DesiredStates, before: DesiredStates | None, found: Iterable[State], *, settle: bool
+    desired: DesiredStates, before: DesiredStates | None, kernel_states: Iterable[State], *, settle: bool
 ) -> list[Step]:
     """Returns the steps that correct the IPsec states, in order: receiving comes before sending.
 
     `before`: what the last call wanted; None: not known. Without `settle`, replaced states for sending stay
     until the next call, for packets that are still on their way through them.
     """
-    current = {_identity(state): state for state in found}
-    known = {_identity(state): state for state in (*before.reading, *before.sending)} if before else {}
+    current = {_identity(state): state for state in kernel_states}
+    previous_states = (
+        {_identity(state): state for state in (*before.reading, *before.sending)} if before else {}
+    )
     steps: list[Step] = []
     fresh: set[tuple[IPv4Address, IPv4Address]] = set()
     for state in (*desired.reading, *desired.sending):
@@ -131,7 +133,7 @@ def state_steps(
             continue
         removal = [xfrm.remove_state(existing)] if existing is not None else []
         text = f"another key for {state}" if existing is not None else f"no key for {state}"
-        drift = known.get(_identity(state)) == state
+        drift = previous_states.get(_identity(state)) == state
         steps.append(Step("xfrm_state", text, [*removal, xfrm.add_state(state)], drift))
         fresh.add((state.source, state.destination))
     replaced = {(state.source, state.destination) for state in desired.sending}
@@ -139,24 +141,24 @@ def state_steps(
         direction = (state.source, state.destination)
         if direction in replaced and (direction in fresh or not settle):
             continue
-        drift = before is not None and identity not in known and direction not in replaced
+        drift = before is not None and identity not in previous_states and direction not in replaced
         steps.append(Step("xfrm_state", f"an unexpected key for {state}", [xfrm.remove_state(state)], drift))
     return steps
 
 
-def use_of(keys: EncryptionKeys, desired: DesiredStates, found: Iterable[State]) -> KeyUse:
+def use_of(keys: EncryptionKeys, desired: DesiredStates, kernel_states: Iterable[State]) -> KeyUse:
     """Returns the clocks of the newest key, and of the primary one if it is due for rotation.
 
-    To be called when all wanted states exist. `found`: those listed before, with their packet counts.
+    To be called when all wanted states exist. `kernel_states`: those listed before, with their packet counts.
     """
     sending = set(desired.sending)
-    is_worn = any(state.sent > xfrm.PACKETS_MAX // 2 for state in found if state in sending)
+    is_worn = any(state.sent > xfrm.PACKETS_MAX // 2 for state in kernel_states if state in sending)
     return KeyUse(max(keys.secrets, default=0), keys.primary if is_worn else 0)
 
 
-def policy_steps(found: Iterable[tuple[Policy, bool]], *, drift: bool) -> list[Step]:
+def policy_steps(kernel_policies: Iterable[tuple[Policy, bool]], *, drift: bool) -> list[Step]:
     """Returns the steps that add or correct our IPsec policies, and remove unexpected ones."""
-    current = dict(found)
+    current = dict(kernel_policies)
     missing = [
         Step("xfrm_policy", f"encryption is not required for {policy}", [xfrm.set_policy(policy)], drift)
         for policy in _POLICIES
@@ -187,7 +189,7 @@ class Encryption:
         """Whether `require` has succeeded, and `remove` was not called since."""
         self._peering: Peering | None = None
         """What the kernel has, as far as is known."""
-        self._wanted: DesiredStates | None = None
+        self._desired_states: DesiredStates | None = None
         """What the last call wanted, whether it succeeded or not."""
         self._may_have_leftovers = True
         self.use = KeyUse()
@@ -213,18 +215,20 @@ class Encryption:
         """
         if not verify and peering == self._peering:
             return Repairs()
-        before = self._wanted if self._peering is not None else None
+        before = self._desired_states if self._peering is not None else None
         changed = before is None or peering != self._peering
         self._peering = None
         if peering.keys is None:
             return Repairs()
-        if changed or self._wanted is None:
-            self._wanted = desired_states(peering)
+        if changed or self._desired_states is None:
+            self._desired_states = desired_states(peering)
         with _ipsec_socket("setting the keys") as kernel:
-            found = xfrm.list_states(kernel)
-            done = _apply_steps(kernel, state_steps(self._wanted, before, found, settle=verify))
+            kernel_states = xfrm.list_states(kernel)
+            done = _apply_steps(
+                kernel, state_steps(self._desired_states, before, kernel_states, settle=verify)
+            )
         self._peering = peering
-        self.use = use_of(peering.keys, self._wanted, found)
+        self.use = use_of(peering.keys, self._desired_states, kernel_states)
         return done
 
     def remove(self) -> int:
@@ -245,7 +249,7 @@ class Encryption:
             # Policies go last: they tell a successor that something is left to remove.
             _apply_steps(kernel, [Step("", "", [change], drift=False) for change in (*states, *policies)])
         self.is_required = self._may_have_leftovers = False
-        self._peering = self._wanted = None
+        self._peering = self._desired_states = None
         self.use = KeyUse()
         return count
 
@@ -253,8 +257,10 @@ class Encryption:
         """Returns how the kernel's IPsec policies, states and firewall rules differ from the desired ones."""
         with _ipsec_socket("reading what the kernel has") as kernel:
             steps = policy_steps(xfrm.list_policies(kernel), drift=True)
-            if self._wanted is not None:
-                steps += state_steps(self._wanted, self._wanted, xfrm.list_states(kernel), settle=False)
+            if self._desired_states is not None:
+                steps += state_steps(
+                    self._desired_states, self._desired_states, xfrm.list_states(kernel), settle=False
+                )
             if not self.is_required or self._guard.differing():
                 steps.append(
                     Step(
@@ -336,7 +342,7 @@ def _identity(state: State) -> tuple[IPv4Address, IPv4Address, int]:
     return state.source, state.destination, state.spi
 
 
-def _same_key(found: State, desired: State) -> bool:
+def _same_key(actual: State, desired: State) -> bool:
     # A kernel under lockdown shows zeros instead of keys.
-    is_hidden = len(found.key) == len(desired.key) and not any(found.key)
-    return is_hidden or found.key == desired.key
+    is_hidden = len(actual.key) == len(desired.key) and not any(actual.key)
+    return is_hidden or actual.key == desired.key

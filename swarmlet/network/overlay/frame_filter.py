@@ -49,12 +49,12 @@ class Senders:
     @classmethod
     def of(cls, nodes: Collection[pb.NodeAddress], *, only_nodes: bool) -> Senders:
         """Collects the nodes' IPv4 addresses. A node that knows of none, as after a reboot, admits nobody."""
-        found = set()
+        node_addresses = set()
         for node in nodes:
             for text in (node.address, *node.other_addresses):
                 with suppress(ValueError):
-                    found.add(IPv4Address(text))
-        return cls(frozenset(found), only_nodes or not nodes)
+                    node_addresses.add(IPv4Address(text))
+        return cls(frozenset(node_addresses), only_nodes or not nodes)
 
 
 def source_addresses(
@@ -65,12 +65,12 @@ def source_addresses(
     Other hosts have the same link-local addresses and engine's bridges. So these count only if they are among
     `route_sources`, the addresses that the routes to other nodes choose.
     """
-    found = (
+    usable_addresses = (
         str(ip)
         for ip, name in interfaces.items()
         if ip in route_sources or not (ip.is_loopback or ip.is_link_local or _ENGINE_BRIDGE.fullmatch(name))
     )
-    return list(found)[:HOST_ADDRESSES_MAX]
+    return list(usable_addresses)[:HOST_ADDRESSES_MAX]
 
 
 class FrameFilter:
@@ -89,11 +89,11 @@ class FrameFilter:
         senders: Senders,
         devices: frozenset[VxlanSettings],
         interfaces: Mapping[IPv4Address, str],
-        own: IPv4Address | None,
+        node_address: IPv4Address | None,
     ) -> int:
         """Protects these VXLAN devices, and returns the number of repairs.
 
-        `interfaces`: the host's, by address. `own`: the node's address for VXLAN packets.
+        `interfaces`: the host's, by address. `node_address`: the node's address for VXLAN packets.
         """
         # IPsec authenticates the senders of the others.
         plain = [device for device in devices if device.port != ENCRYPTED_DATA_PATH_PORT]
@@ -102,7 +102,7 @@ class FrameFilter:
             keys += [ElementKey("vnis", (Word(str(vni), vni.to_bytes(3)),)) for vni, *_ in plain]
             self._written, self._elements = (senders, devices), {key: key for key in keys}
         ports = sorted({device.port for device in plain}) or [VXLAN_PORT]
-        rules = _rules(senders, ports, _own_bridges(), _uplink(interfaces, own))
+        rules = _rules(senders, ports, _own_bridges(), _uplink(interfaces, node_address))
         try:
             rules = rules.replace(" ip TABLE ", f" ip {self._name} ")
             repaired = self._rule_table().write(rules, self._elements, verify=True)
@@ -143,10 +143,14 @@ def _own_bridges() -> list[str]:
     return sorted(name for name in similar if not _ENGINE_BRIDGE.fullmatch(name))
 
 
-def _uplink(interfaces: Mapping[IPv4Address, str], own: IPv4Address | None) -> str:
+def _uplink(interfaces: Mapping[IPv4Address, str], node_address: IPv4Address | None) -> str:
     """Returns the interface at which frames usually arrive, and never an engine's bridge. Only for speed."""
     sources = list(map(IPv4Address, source_addresses(interfaces)))
-    return interfaces[own if own and own in sources else sources[0]] if sources else "lo"
+    return (
+        interfaces[node_address if node_address and node_address in sources else sources[0]]
+        if sources
+        else "lo"
+    )
 
 
 def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str], uplink: str) -> str:

@@ -25,7 +25,9 @@ def set_mtus(sandbox: Path, mtus: Mapping[str, int]) -> None:
 
 def _set_mtus(mtus: Mapping[str, int]) -> None:
     with RouteSocket() as kernel:
-        found = ((link, mtus.get(link.mac.hex(":"), link.mtu)) for link in links.list_links(kernel).values())
-        refusals = kernel.apply([links.set_mtu(link, mtu) for link, mtu in found if link.mtu != mtu])
+        link_mtus = (
+            (link, mtus.get(link.mac.hex(":"), link.mtu)) for link in links.list_links(kernel).values()
+        )
+        refusals = kernel.apply([links.set_mtu(link, mtu) for link, mtu in link_mtus if link.mtu != mtu])
     if refusals:
         raise OverlayFailed(str(refusals[0]))

@@ -128,18 +128,19 @@ class OverlayNetwork(LinkNamespace):
     def differences(self, spec: OverlaySpec) -> list[Difference]:
         """What a full sync would repair."""
         with failing_as(spec.network_id, "reading what the kernel has"):
-            found = links.list_links(self.kernel)
+            links_by_name = links.list_links(self.kernel)
             devices = self._desired_devices(spec)
             desired = compare.entries_of(spec.peers)
-            steps = compare.device_steps(devices, found)
-            if BRIDGE in found and VXLAN in found:
-                steps += self._entry_steps(found, devices, Synced(spec, desired), set(), drift=False)
+            steps = compare.device_steps(devices, links_by_name)
+            if BRIDGE in links_by_name and VXLAN in links_by_name:
+                steps += self._entry_steps(links_by_name, devices, Synced(spec, desired), set(), drift=False)
             reported = [(step.kind, step.text) for step in steps]
             if not holds(self.path, self.fd):
                 reported.append(("namespace", f"{self.path} does not hold the network's namespace"))
             reported += [("setting", f"{path} is not {value}") for path, value in _wrong_settings(spec)]
             reported += [
-                ("attachment", f"the interface of {mac} is gone") for mac in self._lost(devices, found)
+                ("attachment", f"the interface of {mac} is gone")
+                for mac in self._lost(devices, links_by_name)
             ]
         return [Difference(kind, text) for kind, text in dict.fromkeys(reported)]
 
@@ -187,9 +188,9 @@ class OverlayNetwork(LinkNamespace):
         """Removes the devices and releases the namespace. Call `close` afterwards."""
         with failing_as(self._id, "removing it"):
             # Other processes may keep the namespace alive, but the VNI has to become free.
-            found = links.list_links(self.kernel)
-            ours = [name for name in found if name in (BRIDGE, VXLAN) or name.startswith(PORT_PREFIX)]
-            self._apply([links.delete_link(found[name]) for name in ours])
+            links_by_name = links.list_links(self.kernel)
+            ours = [name for name in links_by_name if name in (BRIDGE, VXLAN) or name.startswith(PORT_PREFIX)]
+            self._apply([links.delete_link(links_by_name[name]) for name in ours])
             release(self.path)
 
     def _change(self, spec: OverlaySpec, last: Synced) -> tuple[Repairs, Entries] | None:
@@ -214,12 +215,12 @@ class OverlayNetwork(LinkNamespace):
             repaired["namespace"] += 1
         for path, value in _wrong_settings(spec):
             repaired["setting"] += _write_sysctl(path, value)
-        found, devices, done, touched = self._repair_devices(spec)
-        steps = self._entry_steps(found, devices, Synced(spec, desired), touched, drift=drift)
+        links_by_name, devices, done, touched = self._repair_devices(spec)
+        steps = self._entry_steps(links_by_name, devices, Synced(spec, desired), touched, drift=drift)
         self._apply([step.change for step in steps])
         done += steps
         repaired.update(step.kind for step in done if step.drift)
-        lost = frozenset((spec.network_id, mac) for mac in self._lost(devices, found))
+        lost = frozenset((spec.network_id, mac) for mac in self._lost(devices, links_by_name))
         if is_first:
             return Repairs(changed=len(done) + repaired["setting"], lost=lost)
         return Repairs(sum(not step.drift for step in done), dict(repaired), lost)
@@ -234,11 +235,11 @@ class OverlayNetwork(LinkNamespace):
         done: list[Step] = []
         touched: set[str] = set()
         for attempt in range(_ROUNDS_MAX):
-            found = links.list_links(self.kernel)
+            links_by_name = links.list_links(self.kernel)
             desired = self._desired_devices(spec)
-            steps = compare.device_steps(desired, found)
+            steps = compare.device_steps(desired, links_by_name)
             if not steps:
-                return found, desired, done, touched
+                return links_by_name, desired, done, touched
             for on_host, group in groupby(steps, key=lambda step: step.on_host):
                 (self._apply_on_host if on_host else self._apply)([step.change for step in group])
             touched |= {step.touched for step in steps if step.touched}
@@ -251,7 +252,7 @@ class OverlayNetwork(LinkNamespace):
 
     def _entry_steps(
         self,
-        found: dict[str, Link],
+        links_by_name: dict[str, Link],
         devices: compare.Devices,
         desired: Synced,
         touched: set[str],
@@ -259,19 +260,23 @@ class OverlayNetwork(LinkNamespace):
         drift: bool,
     ) -> list[Step]:
         """Reads the kernel's addresses, FDB and neighbours, and returns the steps that correct them."""
-        bridge, vxlan = found[BRIDGE], found[VXLAN]
-        own, of_bridge = fdb.list_forwarding(self.kernel)
+        bridge, vxlan = links_by_name[BRIDGE], links_by_name[VXLAN]
+        of_vxlan, of_bridge = fdb.list_forwarding(self.kernel)
         neighbours = fdb.list_neighbours(self.kernel, vxlan.index)
         addresses = fdb.list_addresses(self.kernel, bridge.index)
-        ports = {found[name].index: _packed(mac) for name, mac in devices.ports.items() if name in found}
-        ours = [link for link in found.values() if link.name in (BRIDGE, VXLAN, *devices.ports)]
+        ports = {
+            links_by_name[name].index: _packed(mac)
+            for name, mac in devices.ports.items()
+            if name in links_by_name
+        }
+        ours = [link for link in links_by_name.values() if link.name in (BRIDGE, VXLAN, *devices.ports)]
         new = {link.index for link in ours if touched & {link.name, BRIDGE}}
         # What a new device lacks was not removed by another program.
         on_bridge, on_vxlan = drift and BRIDGE not in touched, drift and VXLAN not in touched
         return [
             *compare.address_steps(bridge.index, desired.spec.gateways, addresses, drift=on_bridge),
             *compare.port_entry_steps(ports, ours, of_bridge, new),
-            *compare.forwarding_steps(vxlan.index, desired.entries.forwarding, own, drift=on_vxlan),
+            *compare.forwarding_steps(vxlan.index, desired.entries.forwarding, of_vxlan, drift=on_vxlan),
             *compare.neighbour_steps(vxlan.index, desired.entries.neighbours, neighbours, drift=on_vxlan),
         ]
 
@@ -284,9 +289,9 @@ class OverlayNetwork(LinkNamespace):
             {self._port_name(mac): mac for mac in spec.attachments | self._attached},
         )
 
-    def _lost(self, devices: compare.Devices, found: dict[str, Link]) -> list[str]:
+    def _lost(self, devices: compare.Devices, links_by_name: dict[str, Link]) -> list[str]:
         """Returns the MAC addresses of the attachments whose ports are missing."""
-        return sorted(mac for name, mac in devices.ports.items() if name not in found)
+        return sorted(mac for name, mac in devices.ports.items() if name not in links_by_name)
 
     def _make_port(self, name: str, mac: str, mtu: int) -> Link:
         """Creates a container's veth pair, and returns its bridge end. Repairs a missing bridge first."""

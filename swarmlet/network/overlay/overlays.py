@@ -115,13 +115,13 @@ class Overlays:
         host = await self._host_namespace()
 
         def write() -> int:
-            own, senders = underlay.own_addresses(host.kernel), self._senders
+            interfaces, senders = underlay.own_addresses(host.kernel), self._senders
             peers = {peer.vtep for spec in self._newest.values() for peer in spec.peers}
             vteps = self.remembered_vteps if self._devices is None else peers
-            self.host_addresses = source_addresses(own, underlay.route_sources(vteps))
+            self.host_addresses = source_addresses(interfaces, underlay.route_sources(vteps))
             if senders is None or self._devices is None:
                 return 0
-            return self._filter.write(senders, self._devices, own, self._underlay)
+            return self._filter.write(senders, self._devices, interfaces, self._underlay)
 
         with failing_as("", "reading the host's addresses"):
             return await host.run(write)
@@ -187,8 +187,8 @@ class Overlays:
         Waits for no `sync`, and in each changed network only for the one call that is under way.
         """
         self._newest, self._keys = {spec.network_id: spec for spec in specs}, keys
-        wanted = [spec for spec in specs if spec.network_id in network_ids]
-        if any(spec.encrypted for spec in wanted):
+        selected_specs = [spec for spec in specs if spec.network_id in network_ids]
+        if any(spec.encrypted for spec in selected_specs):
             if self._host is None or self._underlay is None or not self._encryption.is_required:
                 return False
             try:
@@ -196,7 +196,7 @@ class Overlays:
             except OverlayFailed:
                 return False
         outdated = []
-        for spec in wanted:
+        for spec in selected_specs:
             network = self._networks.get(spec.network_id)
             if network is None or network.vxlan != self._vxlan(spec):
                 return False
@@ -226,32 +226,32 @@ class Overlays:
 
     async def compare(self, specs: Sequence[OverlaySpec]) -> dict[str, list[Difference]]:
         """Returns, by network id, what a sync would repair. Repairs nothing."""
-        found: dict[str, list[Difference]] = {}
+        differences: dict[str, list[Difference]] = {}
         for spec in specs:
             async with self._held(spec.network_id) as network:
                 if network is None or network.vxlan.vni != spec.vni:
                     missing = Difference("namespace", "the network has not been made on this node")
-                    found[spec.network_id] = [missing]
+                    differences[spec.network_id] = [missing]
                 else:
-                    found[spec.network_id] = await network.run(partial(network.differences, spec))
+                    differences[spec.network_id] = await network.run(partial(network.differences, spec))
                     if spec.encrypted:
                         host = await self._host_namespace()
-                        found[spec.network_id] += await host.run(self._encryption.differences)
-        return found
+                        differences[spec.network_id] += await host.run(self._encryption.differences)
+        return differences
 
     async def mtu(self, spec: OverlaySpec) -> int:
         """The MTU of the containers' interfaces. Raises OverlayFailed."""
         if spec.mtu:
             return spec.mtu
         vteps = {peer.vtep for peer in spec.peers}
-        own, host, paths = self._underlay, await self._host_namespace(), self._path_mtus
+        node_address, host, paths = self._underlay, await self._host_namespace(), self._path_mtus
 
         def read_missing_mtus() -> None:
             paths.update(underlay.path_mtus(host.kernel, vteps - paths.keys()))
-            if own is not None and own not in paths:
-                paths[own] = underlay.own_mtu(host.kernel, own)
+            if node_address is not None and node_address not in paths:
+                paths[node_address] = underlay.own_mtu(host.kernel, node_address)
 
-        addresses = vteps if own is None else {*vteps, own}
+        addresses = vteps if node_address is None else {*vteps, node_address}
         if not addresses <= paths.keys():
             with failing_as(spec.network_id, "finding out the MTU of the underlay"):
                 await host.run(read_missing_mtus)
@@ -317,13 +317,13 @@ class Overlays:
 
         Returns None if that fails: then there must not be any encrypted network.
         """
-        encryption, own = self._encryption, self._underlay
+        encryption, node_address = self._encryption, self._underlay
         encrypted = [spec for spec in specs if spec.encrypted]
         try:
             if not encrypted:
                 is_over = not any(map(_is_encrypted, self._networks.values()))
                 return Repairs(changed=await host.run(encryption.remove) if is_over and not failures else 0)
-            if own is None:
+            if node_address is None:
                 raise OverlayFailed("encrypted networks need the node's own address on the underlay")
             repairs = Repairs()
             if verify or not encryption.is_required:
@@ -333,15 +333,17 @@ class Overlays:
             await self._silence(failures)
             return None
         with _collecting(failures):
-            repairs += await self._sync_keys(host, own, verify=verify)
+            repairs += await self._sync_keys(host, node_address, verify=verify)
         return repairs
 
-    async def _sync_keys(self, host: LinkNamespace, own: IPv4Address, *, verify: bool) -> Repairs:
+    async def _sync_keys(self, host: LinkNamespace, node_address: IPv4Address, *, verify: bool) -> Repairs:
         """Syncs the IPsec states for all nodes that have peers on encrypted networks."""
         others = frozenset(
             peer.vtep for spec in self._newest.values() if spec.encrypted for peer in spec.peers
         )
-        return await host.run(partial(self._encryption.sync, Peering(own, others, self._keys), verify=verify))
+        return await host.run(
+            partial(self._encryption.sync, Peering(node_address, others, self._keys), verify=verify)
+        )
 
     async def _sync_network(self, network: OverlayNetwork, spec: OverlaySpec, *, verify: bool) -> Repairs:
         network.spec = self._newest.get(spec.network_id, spec)
@@ -399,7 +401,9 @@ class Overlays:
                         del self._networks[network_id]
                         await asyncio.to_thread(network.close)
                     gone += 1
-        held = {self.namespace_name(kept.vxlan.vni) for kept in self._networks.values()}
+        held = {
+            self.namespace_name(retained_network.vxlan.vni) for retained_network in self._networks.values()
+        }
         held |= {self.namespace_name(spec.vni) for spec in desired.values()}
         for path in await asyncio.to_thread(self._left_over, held):
             with _collecting(failures):
@@ -423,8 +427,8 @@ class Overlays:
 
     def _left_over(self, held: set[str]) -> list[Path]:
         """The namespaces that this daemon made and no longer needs. Similar names may be other programs'."""
-        found = self._directory.glob(f"{self._prefix}*")
-        ours = (path for path in found if path.name.removeprefix(self._prefix).isdecimal())
+        paths = self._directory.glob(f"{self._prefix}*")
+        ours = (path for path in paths if path.name.removeprefix(self._prefix).isdecimal())
         return sorted(path for path in ours if path.name not in held)
 
 
@@ -482,12 +486,14 @@ async def can_overlay() -> str:
 
 def _try_devices() -> None:
     """Creates each kind of device. Raises OverlayUnsupported for the first that the kernel does not have."""
-    with Path("/proc/thread-self/ns/net").open() as own, RouteSocket() as kernel:
+    with Path("/proc/thread-self/ns/net").open() as namespace_file, RouteSocket() as kernel:
         vxlan = VxlanSettings(1, VXLAN_PORT, proxy=True)
         tries: dict[str, Call | NetlinkRequest] = {
             "bridge": links.make_bridge(BRIDGE),
-            "vxlan": links.make_vxlan(VXLAN, vxlan, DEVICE_MTU, own.fileno()),
-            "veth": links.make_veth("veth0", DEVICE_MTU, "veth1", b"\x02\0\0\0\0\1", 1450, own.fileno(), 0),
+            "vxlan": links.make_vxlan(VXLAN, vxlan, DEVICE_MTU, namespace_file.fileno()),
+            "veth": links.make_veth(
+                "veth0", DEVICE_MTU, "veth1", b"\x02\0\0\0\0\1", 1450, namespace_file.fileno(), 0
+            ),
         }
         for module, change in tries.items():
             for refusal in kernel.apply([change]):

@@ -87,18 +87,20 @@ class AddressBook:
 
     def describe(self, description: pb.NodeDescription) -> None:
         """Writes the held and requested leases, and the released addresses, into the node's description."""
-        wanted = {**{lease.id: lease for lease in self._saved.leases}, **self._leases, **self._requests}
+        leases_by_id = {**{lease.id: lease for lease in self._saved.leases}, **self._leases, **self._requests}
         del description.lease_requests[:], description.released_addresses[:]
-        description.lease_requests.extend(wanted.values())
+        description.lease_requests.extend(leases_by_id.values())
         description.released_addresses.extend(
             pb.AddressLease(network_id=network.id, address=address)
             for network in self._saved.networks
             for address in network.share.released
         )
 
-    async def update(self, known: Mapping[str, pb.Network]) -> None:
+    async def update(self, networks_by_id: Mapping[str, pb.Network]) -> None:
         """Applies the networks of a new endpoint table, which have the leader's answers."""
-        attachable = [network for network in known.values() if networks.takes_standalone_containers(network)]
+        attachable = [
+            network for network in networks_by_id.values() if networks.takes_standalone_containers(network)
+        ]
         self._networks = {network.id: self._merged(network) for network in attachable}
         self._responses = {lease.id: lease for network in attachable for lease in network.leases}
         async with self._responded:
@@ -186,7 +188,7 @@ class AddressBook:
     def _busy(self) -> Set[NetworkAddress]:
         """Returns the addresses that are in use or offered, and drops expired offers."""
         now = asyncio.get_running_loop().time()
-        self._offered_until = {place: until for place, until in self._offered_until.items() if until > now}
+        self._offered_until = {offer: until for offer, until in self._offered_until.items() if until > now}
         return self._offered_until.keys() | self._in_use()
 
     def _offer(self, network_id: str, address: str) -> None:

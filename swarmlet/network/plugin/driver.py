@@ -135,9 +135,9 @@ class OverlayDriver:
             # Without a manager, it reaches the containers that this node knows.
             await self._reconciler.until(lambda: self._reconciler.is_known(joined), KNOWN_TIMEOUT_SECONDS)
         # A container that was disconnected while there was no daemon is connected again at another address.
-        place = joined.network_id, str(sandbox)
+        location = joined.network_id, str(sandbox)
         for other in self._attachments.all():
-            if other.endpoint != endpoint and (other.network_id, other.sandbox) == place:
+            if other.endpoint != endpoint and (other.network_id, other.sandbox) == location:
                 await self.detach(other.endpoint)
         interface = await self._overlays.attach(joined.network_id, mac_of(joined.ip))
         if self._attachments.get(endpoint) is None:

@@ -105,8 +105,8 @@ def merge_after_repair(before: pb.NetworkReport, after: pb.NetworkReport) -> pb.
 
 async def refusals(protocol: pb.PortProtocol.ValueType, at: Iterable[tuple[str, int]]) -> list[OSError]:
     """Connects to all addresses concurrently, and returns the errors. Only TCP is checked."""
-    found = await asyncio.gather(*(_refusal(protocol, host, port) for host, port in at))
-    return [error for error in found if error is not None]
+    outcomes = await asyncio.gather(*(_refusal(protocol, host, port) for host, port in at))
+    return [error for error in outcomes if error is not None]
 
 
 async def listens_or_refuses(address: str, port: int) -> bool:

@@ -97,7 +97,7 @@ class Relays:
     async def remove(self, task_id: str) -> None:
         """Closes the task's relays, and frees their ports; idempotent."""
         if relays := self._tasks.pop(task_id, None):
-            self._assigned_ports -= {place.published for place in relays.targets}
+            self._assigned_ports -= {location.published for location in relays.targets}
             await self._sync()
 
     async def apply(self, table: EndpointTable) -> None:
@@ -126,9 +126,9 @@ class Relays:
             if relays.service_id not in services:
                 continue
             published_targets = _published_targets(services[relays.service_id], task_id)
-            for place, backend in relays.targets.items():
-                if (place.published.protocol, backend.port) in published_targets:
-                    routes[place] = Route((backend,), admits=self._admits)
+            for location, backend in relays.targets.items():
+                if (location.published.protocol, backend.port) in published_targets:
+                    routes[location] = Route((backend,), admits=self._admits)
         await self._listeners.update(routes)
 
     def _admits(self, client_address: str) -> bool:

@@ -125,11 +125,11 @@ class PortProxy:
 
     def _addresses(self, requested: str) -> list[str]:
         """Where to listen for a port with this `host_ip`."""
-        own = self._listen_address
-        if requested in ("", ANYWHERE, own):
+        listen_address = self._listen_address
+        if requested in ("", ANYWHERE, listen_address):
             ipv6 = ipv6_address(requested, publish_ipv6=self._publish_ipv6)
-            return [own, ipv6] if ipv6 and own == ANYWHERE else [own]
-        return [requested] if is_unspecified(own) else []
+            return [listen_address, ipv6] if ipv6 and listen_address == ANYWHERE else [listen_address]
+        return [requested] if is_unspecified(listen_address) else []
 
     def errors(self) -> Sequence[str]:
         """Why ports cannot be served at the moment."""
@@ -199,31 +199,31 @@ class Listeners:
     async def update(self, routes: Mapping[Place, Route]) -> None:
         """Listens at these places, and no others."""
         self._closed_ports = [port for port in self._closed_ports if port.pool.is_draining()]
-        for place in self._ports.keys() - routes.keys():
-            port = self._ports.pop(place)
+        for location in self._ports.keys() - routes.keys():
+            port = self._ports.pop(location)
             port.close()
             self._closed_ports.append(port)
         opened = []
-        for place, route in routes.items():
-            known = self._ports.get(place)
-            if known is None:
-                is_everywhere = place.address == self._everywhere
-                known = self._ports[place] = _Port(
-                    place, self._dialer, self._connection, is_everywhere=is_everywhere
+        for location, route in routes.items():
+            listening_port = self._ports.get(location)
+            if listening_port is None:
+                is_everywhere = location.address == self._everywhere
+                listening_port = self._ports[location] = _Port(
+                    location, self._dialer, self._connection, is_everywhere=is_everywhere
                 )
-                opened.append(known)
-            known.pool.update(route)
+                opened.append(listening_port)
+            listening_port.pool.update(route)
         for number, port in enumerate(opened, 1):
             await port.open()
             if number % _OPENED_AT_ONCE_MAX == 0:
                 await asyncio.sleep(0)
 
-    def state(self, place: Place) -> tuple[BackendPool | None, str]:
-        """Returns (pool, "") if this process listens at `place`, and otherwise (None, the error if any)."""
-        known = self._ports.get(place)
-        if known is None:
+    def state(self, location: Place) -> tuple[BackendPool | None, str]:
+        """Returns (pool, "") if this process listens at `location`, or else (None, the error if any)."""
+        listening_port = self._ports.get(location)
+        if listening_port is None:
             return None, ""
-        return (None, known.error) if known.listener is None else (known.pool, "")
+        return (None, listening_port.error) if listening_port.listener is None else (listening_port.pool, "")
 
     def errors(self) -> Sequence[str]:
         return [port.error for port in self._ports.values() if port.error]
@@ -247,15 +247,15 @@ class _Port:
     """One published port: its listener and its backends."""
 
     def __init__(
-        self, place: Place, dialer: Dialer | None, connection: ConnectionFactory, *, is_everywhere: bool
+        self, location: Place, dialer: Dialer | None, connection: ConnectionFactory, *, is_everywhere: bool
     ) -> None:
         """`is_everywhere`: every node publishes it, not only those that have the address."""
         self.pool = BackendPool(dialer)
         self._connection = connection
         self.error = ""
-        self.address = place.address
+        self.address = location.address
         self._is_everywhere = is_everywhere
-        self._published = place.published
+        self._published = location.published
         self.listener: Listener | None = None
         self._retrying: asyncio.Task[None] | None = None
         self._closed = False

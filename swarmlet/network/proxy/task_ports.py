@@ -89,17 +89,17 @@ class TaskPorts:
         for number, address in enumerate(addresses, 1):
             if number % _EXPOSED_AT_ONCE_MAX == 0:
                 await asyncio.sleep(0)
-            found = pb.EndpointAddress()
-            found.CopyFrom(address)
+            exposed_address = pb.EndpointAddress()
+            exposed_address.CopyFrom(address)
             pool = BackendPool(dialer if address.is_ipv6_only else None)
             backend = Backend(task_id, address.address, address.port)
             pool.update(Route((backend,), preserves_source=pool.dialer is not None))
-            exposed.append(found)
+            exposed.append(exposed_address)
             if address.is_ipv6_only:
-                for port in found.host_ports:
+                for port in exposed_address.host_ports:
                     await self._publish_container_ipv6(held, ipv6, pool, port)
                 continue
-            for port in found.host_ports:
+            for port in exposed_address.host_ports:
                 if port.published_port:
                     held.append(asyncio.create_task(self._publish_when_listening(held, ipv6, pool, port)))
                 else:

@@ -156,7 +156,7 @@ def check_that_uploads_survive(lab, project, tmp_path):
     lab.swarmlet("volume", "restore", "shop_dir-site", timeout=240)
     shop.check("3")
 
-    # Listed later, the subfolder takes along what tasks have written there.
+    # KernelService later, the subfolder takes along what tasks have written there.
     listed = text.replace("{backup:", "{data: [./site/uploads], backup:")
     assert "./site/uploads at /srv/uploads: pinned volume" in shop.up({"compose.yaml": listed})
     shop.check("3")

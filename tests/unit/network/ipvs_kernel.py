@@ -11,7 +11,7 @@ from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from swarmlet.network.balancer.called import CalledAddresses
 from swarmlet.network.netlink import conntrack, ipvs
-from swarmlet.network.netlink.ipvs import MASQUERADE, Listed
+from swarmlet.network.netlink.ipvs import MASQUERADE, KernelService
 from swarmlet.network.netlink.rtnetlink import encode
 from swarmlet.network.virtual_services import BalancerFailed
 
@@ -69,9 +69,9 @@ class _Socket:
             return False
         match name:
             case "add_service":
-                services[service] = Listed()
+                services[service] = KernelService()
             case "reset_service":
-                services[service].scheduler = Listed().scheduler
+                services[service].scheduler = KernelService().scheduler
             case "delete_service":
                 del services[service]
             case "delete_backend":

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.network.balancer import ipvs
 from swarmlet.network.balancer.ipvs import IpvsBalancer, has_ipvs_rules
-from swarmlet.network.netlink.ipvs import Listed
+from swarmlet.network.netlink.ipvs import KernelService
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import BalancerFailed, VirtualService
 from tests.unit.network.ipvs_kernel import Kernel
@@ -132,7 +132,7 @@ def test_after_a_failed_sync_the_next_one_writes_everything(kernel, monkeypatch)
 
 def test_a_new_daemon_leaves_correct_services_and_the_users_services_untouched(kernel):
     synced(service(WEB, A), service(DB, B))
-    kernel.services[USERS_MARK] = Listed()
+    kernel.services[USERS_MARK] = KernelService()
     kernel.commands.clear()
 
     synced(service(WEB, A))
@@ -144,7 +144,7 @@ def test_a_new_daemon_leaves_correct_services_and_the_users_services_untouched(k
 @pytest.mark.parametrize("is_new_daemon", [False, True])
 def test_removal_leaves_only_the_users_services(kernel, is_new_daemon):
     balancer = synced(service(WEB, OWN))
-    kernel.services[USERS_MARK] = Listed()
+    kernel.services[USERS_MARK] = KernelService()
     assert has_ipvs_rules()
 
     (IpvsBalancer() if is_new_daemon else balancer).remove()
