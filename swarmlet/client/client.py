@@ -42,6 +42,46 @@ RESTART_SECONDS = 5.0
 PAUSE_SECONDS_FIRST = 0.05
 PAUSE_SECONDS_MAX = 1.0
 
+# The RPCs behind `Client.get`, `find`, `create`, `update` and `remove`, by the kind of object.
+_GET_RPCS = {
+    "Cluster": "GetCluster",
+    "Config": "GetConfig",
+    "Network": "GetNetwork",
+    "Node": "GetNode",
+    "Secret": "GetSecret",
+    "Service": "GetService",
+    "Task": "GetTask",
+}
+_LIST_RPCS = {
+    "Config": "ListConfigs",
+    "Network": "ListNetworks",
+    "Node": "ListNodes",
+    "Secret": "ListSecrets",
+    "Service": "ListServices",
+    "Task": "ListTasks",
+    "Volume": "ListVolumes",
+}
+_CREATE_RPCS = {
+    "Config": "CreateConfig",
+    "Network": "CreateNetwork",
+    "Secret": "CreateSecret",
+    "Service": "CreateService",
+}
+_UPDATE_RPCS = {
+    "Cluster": "UpdateCluster",
+    "Config": "UpdateConfig",
+    "Node": "UpdateNode",
+    "Secret": "UpdateSecret",
+    "Service": "UpdateService",
+}
+_REMOVE_RPCS = {
+    "Config": "RemoveConfig",
+    "Network": "RemoveNetwork",
+    "Node": "RemoveNode",
+    "Secret": "RemoveSecret",
+    "Service": "RemoveService",
+}
+
 _GRPC_DEADLINE = "Deadline Exceeded"
 """gRPC's own text for an expired deadline on this side."""
 
@@ -179,7 +219,7 @@ class Client:
         fields: dict[str, Any] = {} if reference is None else {"reference": reference}
         if name == "Node":
             fields["skips_former"] = True
-        found: Object = getattr(self._send_request(self.read, f"Get{name}", **fields), name.lower())
+        found: Object = getattr(self._send_request(self.read, _GET_RPCS[name], **fields), name.lower())
         return found
 
     def only_node(self, reference: str) -> Node:
@@ -192,14 +232,14 @@ class Client:
     def find(self, kind: type[Object], *filters: Filter, **fields: bool) -> Sequence[Object]:
         """The objects of a kind that pass all filters. Raises DaemonError."""
         name = kind.DESCRIPTOR.name
-        response = self._send_request(self.read, f"List{name}s", filters=filters, **fields)
+        response = self._send_request(self.read, _LIST_RPCS[name], filters=filters, **fields)
         found: Sequence[Object] = getattr(response, f"{name.lower()}s")
         return found
 
     def create(self, spec: Message, **fields: bool) -> Any:
         """Creates what a spec describes, and returns the response. Raises CliError."""
         name = spec.DESCRIPTOR.name.removesuffix("Spec")
-        return self._send_request(self.write, f"Create{name}", spec=spec, **fields)
+        return self._send_request(self.write, _CREATE_RPCS[name], spec=spec, **fields)
 
     def update(
         self,
@@ -222,7 +262,7 @@ class Client:
             version = current.version.index
             try:
                 return self._send_request(
-                    self.write, f"Update{name}", version=version, spec=current.spec, **fields
+                    self.write, _UPDATE_RPCS[name], version=version, spec=current.spec, **fields
                 )
             except DaemonError as error:
                 if error.code is not StatusCode.ABORTED or not attempts.pause():
@@ -231,7 +271,9 @@ class Client:
     def remove(self, kind: type[Message], object_id: str, **fields: bool) -> Any:
         """Removes an object, and returns the response. Raises CliError."""
         name = kind.DESCRIPTOR.name
-        return self._send_request(self.write, f"Remove{name}", **{f"{name.lower()}_id": object_id}, **fields)
+        return self._send_request(
+            self.write, _REMOVE_RPCS[name], **{f"{name.lower()}_id": object_id}, **fields
+        )
 
     def _send_request(self, send: Callable[..., Any], method: str, **fields: Any) -> Any:
         """Builds the request of the named control method, and passes it to `send`: `read` or `write`."""
