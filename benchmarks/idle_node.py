@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import resource
 import subprocess
 import sys
 import time
@@ -99,5 +100,7 @@ if __name__ == "__main__":
         parser = argparse.ArgumentParser(prog="python -m benchmarks.idle_node", description=__doc__)
         parser.add_argument("--balancer", choices=BALANCERS, help="measure only this one")
         raise SystemExit(run("idle_node", measure, parser))
+    # Each container takes ten, and a daemon raises its limit too.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
     with only_manager():
         print(json.dumps(asyncio.run(measure_inside(sys.argv[2]))))
