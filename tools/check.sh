@@ -12,7 +12,7 @@
 #   CHECK_JOBS=...    how many files of tests run side by side (default: processors + 1)
 #   CHECK_COVERAGE=1  run all unit tests, and fail if they cover too little of the core packages
 #   CHECK_REPORTS=... a directory in which to keep the JUnit reports
-#   CHECK_SUITES=1    fail if a suite runs no test or a story on data is skipped: for fully equipped machines
+#   CHECK_SUITES=1    fail if a suite runs no test, a story on data is skipped, or a release's commit is missing
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -144,6 +144,11 @@ lint_deployment() {
   # It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
   beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
     ansible-lint -q --offline --profile production
+  if command -v shellcheck >/dev/null 2>&1; then
+    beside shellcheck shellcheck --shell=sh --severity=warning swarmlet/install/files/*.{sh,init} examples/*/*.sh
+  else
+    echo "not installed: shellcheck; the scripts for servers are not checked" >&2
+  fi
   if command -v vagrant >/dev/null 2>&1; then
     # Without a hypervisor: the settings of those that it is for are not looked at.
     beside vagrant env -C vagrant VAGRANT_HOME="$scratch/vagrant" VAGRANT_DOTFILE_PATH="$scratch/vagrant/local" \

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 from dataclasses import replace
@@ -18,12 +19,16 @@ LAST_RELEASE = "6be63cee"
 
 
 def archive(commit: str, *paths: str) -> bytes:
-    """A tar archive of these paths, or of everything. Skips the test if the checkout lacks the commit."""
+    """Returns a tar archive of these paths, or of everything.
+
+    If the checkout lacks the commit, as a shallow clone does, the test is skipped. In CI it fails.
+    """
     # Also where the checkout belongs to another user.
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
     made = subprocess.run([*git, "archive", commit, *paths], capture_output=True, check=False)
     if made.returncode != 0:
-        pytest.skip(f"this checkout does not have commit {commit}: {made.stderr.decode().strip()}")
+        end = pytest.fail if os.environ.get("CHECK_SUITES") else pytest.skip
+        end(f"this checkout does not have commit {commit}: {made.stderr.decode().strip()}")
     return made.stdout
 
 
