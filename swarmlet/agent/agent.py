@@ -323,7 +323,7 @@ class Agent:
             self._take_session_info(first.session)
             log.info("session with the leader", heartbeat_seconds=round(self._period_seconds, 3))
             self._reporter.restart()
-            ended = await first_of(
+            finished_tasks = await first_of(
                 self._receive(session, messages),
                 self._send_heartbeats(session),
                 self._send_reports(session),
@@ -331,7 +331,7 @@ class Agent:
                 self._send_usage(session),
                 self._send_memory(session),
             )
-            for work in ended:
+            for work in finished_tasks:
                 work.result()
 
     async def _receive(self, session: LinkSession, messages: AsyncIterator[pb.ManagerMessage]) -> None:

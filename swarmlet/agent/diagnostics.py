@@ -72,7 +72,7 @@ class NetworkDiagnostics:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ROUTER_SECONDS):
                     await self._worker.hooks.applied()
-        report = await self._seen(examination)
+        report = await self._examine_node(examination)
         report.examination_id = examination.id
         report.began.FromDatetime(began)
         report.ended.FromDatetime(self._now())
@@ -82,7 +82,7 @@ class NetworkDiagnostics:
             # The caller has gone, or the session has ended.
             log.debug("report of the networks not delivered", error=str(error))
 
-    async def _seen(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+    async def _examine_node(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         """Probes the node's networks and ports. Failures become errors in the returned report."""
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):

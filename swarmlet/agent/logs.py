@@ -53,9 +53,9 @@ class LogPublisher:
 
     def subscribe(self, subscription: pb.LogSubscription) -> None:
         """Begins to send the logs, or stops if the subscription says close."""
-        known = self._readers.pop(subscription.id, None)
-        if known is not None:
-            known.cancel()
+        previous_reader = self._readers.pop(subscription.id, None)
+        if previous_reader is not None:
+            previous_reader.cancel()
         if not subscription.close:
             reader = asyncio.create_task(self._publish(subscription))
             self._readers[subscription.id] = reader

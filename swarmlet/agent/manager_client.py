@@ -442,10 +442,10 @@ class ManagerClient:
     def _choose_untried(self, failed: str) -> str:
         """Returns a random manager address not tried in this round, avoiding `failed` if possible."""
         # All managers that the last session named may have been replaced since.
-        known = list(dict.fromkeys((*self._addresses, *self._known_otherwise())))
-        if not known:
+        addresses = list(dict.fromkeys((*self._addresses, *self._known_otherwise())))
+        if not addresses:
             raise Unavailable("no manager's address is known")
-        others = [address for address in known if address != failed] or known
+        others = [address for address in addresses if address != failed] or addresses
         if self._tried.issuperset(others):
             self._tried.clear()
         return self._rng.choice([address for address in others if address not in self._tried])

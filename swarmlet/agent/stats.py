@@ -46,18 +46,18 @@ async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[li
 
 async def usages(worker: Worker) -> list[tuple[pb.Task, Usage]]:
     """Returns the tasks that run here, with what each has used so far; omits those not measured in time."""
-    found: list[tuple[pb.Task, Usage]] = []
+    task_usages: list[tuple[pb.Task, Usage]] = []
 
     async def measure(machine: TaskMachine) -> None:
         if sample := await _poll(machine):
-            found.append((machine.task, sample[1]))
+            task_usages.append((machine.task, sample[1]))
 
     try:
         async with asyncio.timeout(SCRAPE_SECONDS):
             await asyncio.gather(*map(measure, worker.machines()))
     except TimeoutError:
-        log.warning("resource usage of some tasks is unknown: the runtime is slow", measured=len(found))
-    return found
+        log.warning("resource usage of some tasks is unknown: the runtime is slow", measured=len(task_usages))
+    return task_usages
 
 
 class UsageMeter:
@@ -74,9 +74,9 @@ class UsageMeter:
     def measure(self, service_ids: Iterable[str], interval_seconds: float) -> None:
         """Measures the tasks of these services from now on, and no others. Interval 0: the default."""
         self._service_ids = frozenset(service_ids)
-        former = self._interval_seconds
+        previous_interval = self._interval_seconds
         self._interval_seconds = (interval_seconds or METER_SECONDS) if self._service_ids else None
-        if self._interval_seconds != former:
+        if self._interval_seconds != previous_interval:
             self._interval_changed.set()
 
     async def next(self) -> pb.UsageReport:
@@ -151,17 +151,17 @@ def name_of(task: pb.Task) -> str:
     return f"{task.service_name}.{place_of(task)}"
 
 
-def _stats(task: pb.Task, seen: _Seen, before: _Seen | None) -> pb.TaskStats:
-    """Returns the task's resource statistics from the measurement `seen`.
+def _stats(task: pb.Task, measurement: _Seen, before: _Seen | None) -> pb.TaskStats:
+    """Returns the task's resource statistics from the measurement `measurement`.
 
     The CPU percentage is the average since the measurement `before`; 0 without one.
     """
-    usage = seen[1]
+    usage = measurement[1]
     return pb.TaskStats(
         task_id=task.id,
         service_id=task.service_id,
         name=name_of(task),
-        cpu_percent=100 * _cpus_used(before, seen) if before is not None else 0.0,
+        cpu_percent=100 * _cpus_used(before, measurement) if before is not None else 0.0,
         memory_bytes=usage.memory_bytes,
         memory_limit_bytes=usage.memory_limit_bytes,
         received_bytes=usage.received_bytes,

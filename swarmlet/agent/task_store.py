@@ -124,22 +124,22 @@ class TableFile:
         if not content.startswith(prefix):
             return None
         try:
-            known = pb.Assignments.FromString(content[len(prefix) :])
+            assignments = pb.Assignments.FromString(content[len(prefix) :])
         except DecodeError:
             log.warning("the last endpoint table is damaged and not used", path=str(self._path))
             return None
-        other_nodes = {node.node_id: node for node in known.nodes_without_overlays}
+        other_nodes = {node.node_id: node for node in assignments.nodes_without_overlays}
         return EndpointTable(
-            list(known.services),
-            {network.id: network for network in known.networks},
-            {node.node_id: node for node in known.nodes},
-            publish_ipv6=known.publish_ipv6,
-            overlay_filter=known.overlay_filter,
-            nodes_without_overlays=other_nodes if known.lists_all_nodes else None,
+            list(assignments.services),
+            {network.id: network for network in assignments.networks},
+            {node.node_id: node for node in assignments.nodes},
+            publish_ipv6=assignments.publish_ipv6,
+            overlay_filter=assignments.overlay_filter,
+            nodes_without_overlays=other_nodes if assignments.lists_all_nodes else None,
         )
 
     def save(self, table: EndpointTable) -> None:
-        known = pb.Assignments(
+        assignments = pb.Assignments(
             complete=True,
             services=table.services,
             networks=table.networks.values(),
@@ -150,7 +150,9 @@ class TableFile:
             lists_all_nodes=table.nodes_without_overlays is not None,
         )
         try:
-            _replace(self._path, bytes([len(self._boot_id)]) + self._boot_id + known.SerializeToString())
+            _replace(
+                self._path, bytes([len(self._boot_id)]) + self._boot_id + assignments.SerializeToString()
+            )
         except OSError as error:
             # Only a daemon that starts while no manager answers needs it.
             log.error("cannot save the endpoint table", path=str(self._path), error=str(error))

@@ -348,8 +348,8 @@ class TaskMachine:
 
     def _why_awaited(self) -> str:
         """Returns the wait reason for a successor that waits for this task to end."""
-        own = self._wait_reason()
-        return f"waits for the end of task {self.task.id}" + (f", which {own}" if own else "")
+        wait_reason = self._wait_reason()
+        return f"waits for the end of task {self.task.id}" + (f", which {wait_reason}" if wait_reason else "")
 
     async def _expose(self) -> Sequence[pb.EndpointAddress]:
         """Makes the task reachable through the service proxy, and returns its addresses."""

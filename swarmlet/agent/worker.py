@@ -164,10 +164,10 @@ class Worker:
         """
         # If the manager is wrong about what this node has cached, the next hello must not repeat the digests.
         self.services_digest = self.nodes_digest = b""
-        kept = assignments.kept_service_ids
-        if any(service_id not in self._services for service_id in kept):
+        retained_ids = assignments.kept_service_ids
+        if any(service_id not in self._services for service_id in retained_ids):
             raise Unavailable("the manager assumes that this node knows services which it does not")
-        self._services = {service_id: self._services[service_id] for service_id in kept}
+        self._services = {service_id: self._services[service_id] for service_id in retained_ids}
         if not assignments.keeps_nodes:
             self._nodes.clear()
             self._nodes_without_overlays.clear()

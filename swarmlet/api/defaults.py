@@ -23,9 +23,9 @@ STOP_GRACE_PERIOD_NS = 10 * 10**9
 
 def with_defaults(service: pb.Service) -> pb.Service:
     """The service with every default in its spec."""
-    shown = pb.Service()
-    shown.CopyFrom(service)
-    task = shown.spec.task_template
+    full_service = pb.Service()
+    full_service.CopyFrom(service)
+    task = full_service.spec.task_template
     if not task.container_spec.HasField("stop_grace_period_ns"):
         task.container_spec.stop_grace_period_ns = STOP_GRACE_PERIOD_NS
     restart = task.restart_policy
@@ -34,13 +34,13 @@ def with_defaults(service: pb.Service) -> pb.Service:
     if not restart.HasField("max_attempts"):
         restart.max_attempts = 0
     for field in ("update_config", "rollback_config"):
-        is_given = shown.spec.HasField(field)
-        config: pb.UpdateConfig = getattr(shown.spec, field)
+        is_given = full_service.spec.HasField(field)
+        config: pb.UpdateConfig = getattr(full_service.spec, field)
         if not is_given:
             config.parallelism = 1
         if not config.HasField("monitor_ns"):
             config.monitor_ns = UPDATE_MONITOR_NS
-    return shown
+    return full_service
 
 
 USAGE_STEP_SECONDS = 30.0

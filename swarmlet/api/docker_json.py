@@ -189,14 +189,14 @@ def _read_message(message: Message, data: object, path: str) -> None:
     """Fills the message from a JSON object. `path` locates it in errors."""
     if not isinstance(data, Mapping):
         raise _expected(path, "an object")
-    known = _fields_by_key(message.DESCRIPTOR)
+    fields_by_key = _fields_by_key(message.DESCRIPTOR)
     # As in Go the last of several spellings counts, and null changes nothing.
-    given: dict[str, tuple[_Field, object]] = {}
+    values_by_key: dict[str, tuple[_Field, object]] = {}
     for key, value in data.items():
-        field = known.get(str(key).casefold())
+        field = fields_by_key.get(str(key).casefold())
         if field is not None and value is not None:
-            given[field.key] = (field, value)
-    for field, value in given.values():
+            values_by_key[field.key] = (field, value)
+    for field, value in values_by_key.values():
         _read_field(message, field, value, f"{path}.{field.key}" if path else field.key)
 
 

@@ -101,12 +101,12 @@ class VersionTooOld(FailedPrecondition):
     """The swarm uses features that this version does not know, so this manager must stop."""
 
 
-def require_level(used: int, known: int = FEATURE_LEVEL) -> None:
+def require_level(used: int, supported_level: int = FEATURE_LEVEL) -> None:
     """Raises VersionTooOld for a state that only a newer version can read."""
-    if used > known:
+    if used > supported_level:
         raise VersionTooOld(
             f"the state of the swarm has feature level {used}, and the version of Swarmlet on this node "
-            f"knows none above {known}: install a newer one here"
+            f"knows none above {supported_level}: install a newer one here"
         )
 
 

@@ -15,12 +15,12 @@ from swarmlet.api.features import require_feature
 @cache
 def marked_fields(message: Descriptor, option: Any) -> dict[str, Any]:
     """The fields that have the option, or lead to one that has: by name, with the option's value or None."""
-    found = {}
+    marks_by_name = {}
     for field in message.fields:
         value = field.GetOptions().Extensions[option]
         if value or leads_to_marks(field, option):
-            found[field.name] = value or None
-    return found
+            marks_by_name[field.name] = value or None
+    return marks_by_name
 
 
 def leads_to_marks(field: FieldDescriptor, option: Any) -> bool:

@@ -66,9 +66,9 @@ class LogPosition:
             self._repeated[source] = (repeated_ns, count - 1)
             return False
         self._repeated.pop(source, None)
-        newest_ns, known = self._last.get(source, (0, 0))
+        newest_ns, line_count = self._last.get(source, (0, 0))
         if time_ns >= newest_ns:
-            self._last[source] = (time_ns, known + 1 if time_ns == newest_ns else 1)
+            self._last[source] = (time_ns, line_count + 1 if time_ns == newest_ns else 1)
             self._last.move_to_end(source)
             if len(self._last) > SOURCES_MAX:
                 self._repeated.pop(self._last.popitem(last=False)[0], None)

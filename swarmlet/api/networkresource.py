@@ -55,18 +55,23 @@ def network_services(
     network: pb.Network, services: Iterable[pb.Service], tasks: Iterable[pb.Task]
 ) -> dict[str, Any]:
     """Returns the network's services with their virtual IPs and tasks, as in Docker's verbose inspect."""
-    shown: dict[str, Any] = {}
+    entries_by_name: dict[str, Any] = {}
     for service in services:
         vips = [vip.addr for vip in service.endpoint.virtual_ips if vip.network_id == network.id]
         if vips or any(a.target == network.id for a in service.spec.task_template.networks):
             address = vips[0].partition("/")[0] if vips else ""
             ports = [f"Target: {p.target_port}, Publish: {p.published_port}" for p in service.endpoint.ports]
-            shown[service.spec.name] = {"VIP": address, "Ports": ports, "LocalLBIndex": 0, "Tasks": []}
+            entries_by_name[service.spec.name] = {
+                "VIP": address,
+                "Ports": ports,
+                "LocalLBIndex": 0,
+                "Tasks": [],
+            }
     for task in tasks:
         for attachment in task.networks_attachments:
             if attachment.network.id != network.id or is_terminal(task.status.state) or task.one_off:
                 continue
-            entry = shown.get(task.service_name)
+            entry = entries_by_name.get(task.service_name)
             if entry is not None:
                 entry["Tasks"].append(
                     {
@@ -74,25 +79,25 @@ def network_services(
                         "EndpointIP": next(iter(attachment.addresses), "").partition("/")[0],
                     }
                 )
-    return shown
+    return entries_by_name
 
 
 def read_resource(resource: Mapping[str, Any]) -> pb.NetworkSpec:
     """Parses a network in the format of Docker's network API into a spec. Raises InvalidArgument."""
-    given = {key.casefold(): value for key, value in resource.items()}
-    ipam = given.get("ipam") or {}
+    values_by_key = {key.casefold(): value for key, value in resource.items()}
+    ipam = values_by_key.get("ipam") or {}
     if not isinstance(ipam, dict):
         raise InvalidArgument("IPAM: expected an object")
     ipam = {key.casefold(): value for key, value in ipam.items()}
     other_names = {
-        "DriverConfiguration": {"Name": given.get("driver"), "Options": given.get("options")},
-        "IPv6Enabled": given.get("enableipv6", False),
+        "DriverConfiguration": {"Name": values_by_key.get("driver"), "Options": values_by_key.get("options")},
+        "IPv6Enabled": values_by_key.get("enableipv6", False),
         "IPAMOptions": {
             "Driver": {"Name": ipam.get("driver"), "Options": ipam.get("options")},
             "Configs": ipam.get("config"),
         },
     }
-    spec = from_docker(pb.NetworkSpec, {**given, **other_names})
+    spec = from_docker(pb.NetworkSpec, {**values_by_key, **other_names})
     if not spec.config_from.network:
         spec.ClearField("config_from")
     return spec

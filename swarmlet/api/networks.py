@@ -155,8 +155,8 @@ def data_path_address(node: pb.Node) -> str:
 
 def other_addresses(node: pb.Node) -> list[str]:
     """Returns the addresses, besides that of its data path, that the node's packets may come from."""
-    found = {node.status.addr, *node.source_addrs, *node.description.host_addresses[:HOST_ADDRESSES_MAX]}
-    return sorted(found - {"", data_path_address(node)})
+    addresses = {node.status.addr, *node.source_addrs, *node.description.host_addresses[:HOST_ADDRESSES_MAX]}
+    return sorted(addresses - {"", data_path_address(node)})
 
 
 def data_path_text(path: pb.DataPath) -> str:
@@ -171,8 +171,12 @@ def takes_standalone_containers(network: pb.Network) -> bool:
 
 def addresses_of(block: pb.NodeShare) -> tuple[str, ...]:
     """Returns the block's addresses that were not released, with their prefix length."""
-    found = _addresses_in(block.ip_range, block.prefix_length)
-    return tuple(address for address in found if address not in block.released) if block.released else found
+    addresses = _addresses_in(block.ip_range, block.prefix_length)
+    return (
+        tuple(address for address in addresses if address not in block.released)
+        if block.released
+        else addresses
+    )
 
 
 def standalone_addresses(node: pb.Node) -> list[tuple[str, str]]:
@@ -191,8 +195,8 @@ def ipv6_addresses_of(block: pb.NodeShare, network: pb.Network) -> list[str]:
     return [
         f"{address}/{ipaddress.ip_network(config.subnet).prefixlen}"
         for config in ipam_configs(network)
-        if (found := ipv6_range(block, config))
-        for address in ipaddress.IPv6Network(found)
+        if (ipv6_subnet := ipv6_range(block, config))
+        for address in ipaddress.IPv6Network(ipv6_subnet)
     ]
 
 
@@ -207,22 +211,22 @@ def ipv6_range(block: pb.NodeShare, config: pb.IPAMConfig) -> str:
         return ""
     share = ipaddress.IPv4Network(block.ip_range)
     first = int(subnet.broadcast_address) - (1 << 32) + 1 + int(share.network_address)
-    found = ipaddress.IPv6Network((first, 96 + share.prefixlen))
+    ipv6_subnet = ipaddress.IPv6Network((first, 96 + share.prefixlen))
     if config.ip_range:
-        given = ipaddress.IPv6Network(config.ip_range, strict=False)
-        last = min(int(given.broadcast_address), int(given.network_address) + (1 << 32) - 1)
+        allowed_range = ipaddress.IPv6Network(config.ip_range, strict=False)
+        last = min(int(allowed_range.broadcast_address), int(allowed_range.network_address) + (1 << 32) - 1)
         if last >= first:
             return ""
-    return str(found)
+    return str(ipv6_subnet)
 
 
 def host_subnets(nodes: Iterable[pb.Node]) -> set[ipaddress.IPv4Network]:
     """The subnets that these nodes use outside of the swarm's networks."""
-    found = set()
+    subnets = set()
     for text in {text for node in nodes for text in node.description.engine.subnets}:
         with suppress(ValueError):
-            found.add(ipaddress.IPv4Network(text))
-    return found
+            subnets.add(ipaddress.IPv4Network(text))
+    return subnets
 
 
 def overlap(one: IPNetwork, other: IPNetwork) -> bool:
@@ -254,9 +258,11 @@ def needs_ingress(endpoint: pb.EndpointSpec) -> bool:
 
 def unused_options(spec: pb.NetworkSpec) -> list[str]:
     """Returns the options that are only stored, as in Docker, where some tools keep their own data."""
-    known = (ENCRYPTED_OPTION, MTU_OPTION, VXLAN_IDS_OPTION)
+    used_options = (ENCRYPTED_OPTION, MTU_OPTION, VXLAN_IDS_OPTION)
     of_overlay = spec.driver_configuration.options if driver_of(spec) == OVERLAY else ()
-    return sorted([*(name for name in of_overlay if name not in known), *spec.ipam_options.driver.options])
+    return sorted(
+        [*(name for name in of_overlay if name not in used_options), *spec.ipam_options.driver.options]
+    )
 
 
 def short_names(specs: Iterable[pb.ServiceSpec]) -> dict[str, set[str]]:

@@ -39,8 +39,8 @@ def _cause_in_released_texts(status: pb.TaskStatus) -> pb.TaskCause:
         return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_MISPLACED)
     if status.err.startswith('waits until "swarmlet swarm restore" has finished'):
         return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_RESTORE)
-    if found := re.match(r"waits for (\S+), which has its (?:volume|path) ([\w./-]*)", status.err):
+    if match := re.match(r"waits for (\S+), which has its (?:volume|path) ([\w./-]*)", status.err):
         is_inactive = re.search(r" \(the node is (?:drained|paused)\)", status.err)
-        node = found[1] if is_inactive else ""
-        return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_DATA, data=found[2], inactive_node=node)
+        node = match[1] if is_inactive else ""
+        return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_DATA, data=match[2], inactive_node=node)
     return pb.TaskCause()

@@ -67,7 +67,7 @@ def role_name(role: pb.NodeRole.ValueType) -> str:
 
 def role_from_name(name: str) -> pb.NodeRole.ValueType | None:
     """The role that a certificate's organizational unit names; None for an unknown name."""
-    return next((role for role, known in _NAMES.items() if known == name), None)
+    return next((role for role, role_name in _NAMES.items() if role_name == name), None)
 
 
 def split_certificates(pem: bytes) -> list[x509.Certificate]:

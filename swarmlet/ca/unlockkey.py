@@ -23,8 +23,8 @@ _ID = bytes(KEY_ID_BYTES)
 class InvalidUnlockKey(InvalidArgument):
     """The text is not an unlock key, or not the right one. Docker's words."""
 
-    def __init__(self, advice: str = "") -> None:
-        super().__init__(f"{INVALID_KEY}. {advice}" if advice else INVALID_KEY)
+    def __init__(self, hint: str = "") -> None:
+        super().__init__(f"{INVALID_KEY}. {hint}" if hint else INVALID_KEY)
 
 
 def generate(rng: random.Random) -> bytes:

@@ -60,9 +60,9 @@ async def list_containers(request: web.Request) -> web.StreamResponse:
         text = await with_swarm_network_ids(engine, text)
         if are_tasks != {False}:
             return text
-        found = json.loads(text)
+        entries = json.loads(text)
         return json.dumps(
-            [container for container in found if TASK_ID_LABEL not in (container["Labels"] or ())]
+            [container for container in entries if TASK_ID_LABEL not in (container["Labels"] or ())]
         ).encode()
 
     return await pass_on(request, engine, path=path, edit=edit)
@@ -77,35 +77,37 @@ async def inspect(request: web.Request) -> web.StreamResponse:
 async def create(request: web.Request) -> web.StreamResponse:
     """Creates a container on the engine, translating the swarm's networks and adapting to older engines."""
     engine = engine_of(request, "containers")
-    given = await json_of(request)
-    await _name_local_networks(engine, control_of(request), given)
-    endpoints = _object_field(_object_field(given, "NetworkingConfig"), "EndpointsConfig")
+    create_body = await json_of(request)
+    await _name_local_networks(engine, control_of(request), create_body)
+    endpoints = _object_field(_object_field(create_body, "NetworkingConfig"), "EndpointsConfig")
     if endpoints and (await engine.supported_versions()).newest < _MULTIPLE_NETWORKS_SINCE:
-        mode = _object_field(given, "HostConfig").get("NetworkMode")
+        mode = _object_field(create_body, "HostConfig").get("NetworkMode")
         first = mode if mode in endpoints else next(iter(endpoints))
         if address := _object_field(endpoints, first).get("MacAddress"):
             # Older engines take it for the container.
-            given["MacAddress"] = address
+            create_body["MacAddress"] = address
         if len(endpoints) > 1:
-            return await _create_then_connect(request, engine, given, endpoints, first)
-    return await pass_on(request, engine, json.dumps(given).encode())
+            return await _create_then_connect(request, engine, create_body, endpoints, first)
+    return await pass_on(request, engine, json.dumps(create_body).encode())
 
 
-def _object_field(given: dict[str, Any], key: str) -> dict[str, Any]:
+def _object_field(create_body: dict[str, Any], key: str) -> dict[str, Any]:
     """Returns the JSON object at `key`; empty if absent. Raises InvalidArgument for another type."""
-    found = given.get(key) or {}
-    if not isinstance(found, dict):
+    field_value = create_body.get(key) or {}
+    if not isinstance(field_value, dict):
         raise InvalidArgument(f"{key}: expected an object")
-    return found
+    return field_value
 
 
-async def _name_local_networks(engine: Engine, control: ControlInterface, given: dict[str, Any]) -> None:
+async def _name_local_networks(
+    engine: Engine, control: ControlInterface, create_body: dict[str, Any]
+) -> None:
     """Replaces references to the swarm's networks in a create request with their local networks' names.
 
     Raises PermissionDenied for a network that only tasks may join.
     """
-    host = _object_field(given, "HostConfig")
-    endpoints = _object_field(_object_field(given, "NetworkingConfig"), "EndpointsConfig")
+    host = _object_field(create_body, "HostConfig")
+    endpoints = _object_field(_object_field(create_body, "NetworkingConfig"), "EndpointsConfig")
     for endpoint in endpoints.values():
         drop_swarm_network_id(endpoint)
     for reference in {str(host.get("NetworkMode", "")), *endpoints} - _PREDEFINED_NETWORKS:
@@ -137,13 +139,13 @@ async def _find_local_network(
 
 
 async def _create_then_connect(
-    request: web.Request, engine: Engine, given: dict[str, Any], endpoints: dict[str, Any], first: str
+    request: web.Request, engine: Engine, create_body: dict[str, Any], endpoints: dict[str, Any], first: str
 ) -> web.Response:
     """Creates the container on its first network, then connects the rest: the engine takes one at a time."""
-    given["NetworkingConfig"] = {"EndpointsConfig": {first: endpoints.pop(first)}}
+    create_body["NetworkingConfig"] = {"EndpointsConfig": {first: endpoints.pop(first)}}
     version = version_of(request)
     parameters = {key: text for key, text in request.query.items() if key in ("name", "platform")}
-    created = await engine.send_request("/containers/create", version, "POST", given, **parameters)
+    created = await engine.send_request("/containers/create", version, "POST", create_body, **parameters)
     try:
         for network, endpoint in endpoints.items():
             joining = {"Container": created["Id"], "EndpointConfig": endpoint}
@@ -181,8 +183,8 @@ async def _audit_exec(request: web.Request, engine: Engine, program: str) -> Non
         return
     path = f"/containers/{quote(request.match_info['id'], safe='')}/json"
     try:
-        found = await engine.send_request(path, version_of(request))
-        if task_id := (found["Config"].get("Labels") or {}).get(TASK_ID_LABEL):
+        description = await engine.send_request(path, version_of(request))
+        if task_id := (description["Config"].get("Labels") or {}).get(TASK_ID_LABEL):
             record = pb.RecordExecRequest(task_id=task_id, program=program)
             await control_of(request, RECORD_TIMEOUT_SECONDS).record_exec(record)
     except EngineRefused:

@@ -145,7 +145,7 @@ async def _engine_events(
         name: _to_decimal_seconds(at) for name, at in (("since", since), ("until", until)) if at is not None
     }
     filter_values = {filter_.key: list(filter_.values) for filter_ in filters}
-    seen = time.time_ns() if since is None else since - 1
+    last_time_ns = time.time_ns() if since is None else since - 1
     while True:
         try:
             local_networks = await local_network_ids(engine)
@@ -155,19 +155,19 @@ async def _engine_events(
                 if events.status >= 400:
                     return
                 async for event in documents(events):
-                    seen = int(event.get("timeNano", seen))
-                    shown = (
+                    last_time_ns = int(event.get("timeNano", last_time_ns))
+                    client_event = (
                         await _to_swarm_event(event, engine, local_networks)
                         if _is_of_local_network(event)
                         else event
                     )
-                    if shown is not None:
-                        yield shown
+                    if client_event is not None:
+                        yield client_event
         except (SwarmletError, aiohttp.ClientError, ValueError):
             pass
         if until is not None and time.time_ns() >= until:
             return
-        query["since"] = _to_decimal_seconds(seen + 1)
+        query["since"] = _to_decimal_seconds(last_time_ns + 1)
         await asyncio.sleep(RETRY_SECONDS)
 
 

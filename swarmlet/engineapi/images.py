@@ -50,13 +50,19 @@ async def inspect(request: web.Request) -> web.Response:
     if node_of(request).info().runtime != "docker":
         return refusal(501, "no registry is asked: tasks of this node run as programs, whatever their image")
     try:
-        found = await asyncio.to_thread(look_up, reference, login)
+        manifest = await asyncio.to_thread(look_up, reference, login)
     except RegistryError as error:
         return refusal(503 if isinstance(error, RegistryUnreachable) else 404, str(error))
     return json_response(
         {
-            "Descriptor": {"mediaType": found.media_type, "digest": found.digest, "size": found.size_bytes},
-            "Platforms": [{"os": os, "architecture": architecture} for os, architecture in found.platforms],
+            "Descriptor": {
+                "mediaType": manifest.media_type,
+                "digest": manifest.digest,
+                "size": manifest.size_bytes,
+            },
+            "Platforms": [
+                {"os": os, "architecture": architecture} for os, architecture in manifest.platforms
+            ],
         }
     )
 

@@ -33,13 +33,15 @@ def swarm_network_id(network: Mapping[str, Any]) -> str:
     return str((network.get("Labels") or {}).get(networks.ENGINE_NETWORK_LABEL, ""))
 
 
-def to_swarm_network(local_network: Mapping[str, Any], known: Mapping[str, pb.Network]) -> dict[str, Any]:
+def to_swarm_network(
+    local_network: Mapping[str, Any], networks_by_id: Mapping[str, pb.Network]
+) -> dict[str, Any]:
     """Rewrites a local network's JSON to describe the swarm's network, for responses on workers.
 
-    `known` are the networks that the managers have sent to this node.
+    `networks_by_id` are the networks that the managers have sent to this node.
     """
-    spec = known.get(swarm_network_id(local_network), pb.Network()).spec
-    own = (networks.ENGINE_NETWORK_LABEL, OWNER_LABEL)
+    spec = networks_by_id.get(swarm_network_id(local_network), pb.Network()).spec
+    internal_labels = (networks.ENGINE_NETWORK_LABEL, OWNER_LABEL)
     driver = (
         networks.OVERLAY
         if local_network.get("Driver") == networks.ENGINE_DRIVER
@@ -59,7 +61,7 @@ def to_swarm_network(local_network: Mapping[str, Any], known: Mapping[str, pb.Ne
         "Options": {
             k: v for k, v in (local_network.get("Options") or {}).items() if not k.startswith("swarmlet.")
         },
-        "Labels": {k: v for k, v in (local_network.get("Labels") or {}).items() if k not in own},
+        "Labels": {k: v for k, v in (local_network.get("Labels") or {}).items() if k not in internal_labels},
     }
 
 
@@ -78,8 +80,8 @@ async def find_local(engine: Engine, reference: str) -> dict[str, Any] | None:
 async def find_local_network(engine: Engine, network_id: str) -> dict[str, Any] | None:
     """Returns the engine's network that represents the swarm's network with this id, if there is one."""
     label = f"{networks.ENGINE_NETWORK_LABEL}={network_id}"
-    found = await engine.send_request("/networks", filters=json.dumps({"label": [label]}))
-    return dict(found[0]) if found else None
+    entries = await engine.send_request("/networks", filters=json.dumps({"label": [label]}))
+    return dict(entries[0]) if entries else None
 
 
 async def containers_on(engine: Engine, network_id: str) -> dict[str, Any]:
@@ -92,20 +94,20 @@ async def containers_on(engine: Engine, network_id: str) -> dict[str, Any]:
 
 async def find_local_network_by_prefix(engine: Engine, reference: str) -> dict[str, Any] | None:
     """The local network of the only network of the swarm whose id begins like that, with its containers."""
-    found = [
+    entries = [
         local_network
         for local_network, network in (await local_network_ids(engine)).items()
         if network.startswith(reference)
     ]
-    return await find_local(engine, found[0]) if len(found) == 1 else None
+    return await find_local(engine, entries[0]) if len(entries) == 1 else None
 
 
 async def local_network_ids(engine: Engine) -> dict[str, str]:
     """Maps the ids of local networks to those of the swarm's networks."""
-    found = await engine.send_request(
+    entries = await engine.send_request(
         "/networks", filters=json.dumps({"label": [networks.ENGINE_NETWORK_LABEL]})
     )
-    return {network["Id"]: swarm_network_id(network) for network in found}
+    return {network["Id"]: swarm_network_id(network) for network in entries}
 
 
 async def with_swarm_network_ids(engine: Engine, text: bytes) -> bytes:

@@ -46,8 +46,8 @@ _LEADER_TIMEOUT_SECONDS: Final = 3.0
 
 async def list_networks(request: web.Request) -> web.Response:
     filters = filters_of(request)
-    found = [*await _swarm_networks(request, filters), *await _engine_networks(request)]
-    return json_response(found)
+    resources = [*await _swarm_networks(request, filters), *await _engine_networks(request)]
+    return json_response(resources)
 
 
 async def _swarm_networks(request: web.Request, filters: list[pb.Filter]) -> list[dict[str, Any]]:
@@ -71,14 +71,14 @@ async def _manager_networks(
         is_true(value) for filter_ in filters if filter_.key == "dangling" for value in filter_.values
     ]
     requested = pb.ListNetworksRequest(filters=[filter_ for filter_ in filters if filter_.key != "dangling"])
-    found = list((await control.list_networks(requested)).networks)
+    stored_networks = list((await control.list_networks(requested)).networks)
     if engine_or_none(request) is not None:
         # Every engine has its own of these.
-        found = [network for network in found if not networks.is_predefined(network)]
+        stored_networks = [network for network in stored_networks if not networks.is_predefined(network)]
     if dangling:
         used = await networks_in_use(control)
-        found = [network for network in found if _is_dangling(network, used) in dangling]
-    return await asyncio.to_thread(lambda: [network_resource(network) for network in found])
+        stored_networks = [network for network in stored_networks if _is_dangling(network, used) in dangling]
+    return await asyncio.to_thread(lambda: [network_resource(network) for network in stored_networks])
 
 
 async def _worker_networks(
@@ -88,13 +88,13 @@ async def _worker_networks(
     # The engine has another id, driver and scope for these.
     desired = {filter_.key: list(filter_.values) for filter_ in filters}
     ids, drivers, scopes = (desired.pop(key, ()) for key in ("id", "driver", "scope"))
-    found = await engine.send_request("/networks", version_of(request), filters=json.dumps(desired))
-    known = node_of(request).known_networks()
+    entries = await engine.send_request("/networks", version_of(request), filters=json.dumps(desired))
+    networks_by_id = node_of(request).known_networks()
     return [
         resource
         for resource in (
-            to_swarm_network(local_network, known)
-            for local_network in found
+            to_swarm_network(local_network, networks_by_id)
+            for local_network in entries
             if swarm_network_id(local_network)
         )
         if has_prefix(resource["Id"], ids)
@@ -113,13 +113,13 @@ async def _engine_networks(request: web.Request) -> list[dict[str, Any]]:
     if engine is None:
         return []
     try:
-        found = await engine.send_request(
+        entries = await engine.send_request(
             "/networks", version_of(request), filters=request.query.get("filters", "")
         )
     except Unavailable:
         # The swarm's networks are listed all the same.
         return []
-    return [network for network in found if not swarm_network_id(network)]
+    return [network for network in entries if not swarm_network_id(network)]
 
 
 async def inspect(request: web.Request) -> web.StreamResponse:
@@ -129,25 +129,25 @@ async def inspect(request: web.Request) -> web.StreamResponse:
     if engine is not None and local is not None and not swarm_network_id(local):
         return await pass_on(request, engine)
     try:
-        found = await _get_swarm_network(request, local)
+        swarm_network = await _get_swarm_network(request, local)
     except FailedPrecondition:
         if local is None and engine is not None:
             local = await _known_local_network(engine, request.match_info["id"])
         if local is None:
             raise
         return json_response(to_swarm_network(local, node_of(request).known_networks()))
-    resource = network_resource(found)
+    resource = network_resource(swarm_network)
     # The swarm has some that are everywhere the same, such as "host", and services ask for those.
     if scope == networks.SCOPE_LOCAL and (engine is not None or resource["Scope"] != scope):
         raise NotFound(f"network {request.match_info['id']} not found")
     if engine is not None:
         with contextlib.suppress(Unavailable):
-            resource["Containers"] = await containers_on(engine, found.id) or None
+            resource["Containers"] = await containers_on(engine, swarm_network.id) or None
     if is_true(request.query.get("verbose", "")):
         control = control_of(request)
         services = (await control.list_services(pb.ListServicesRequest())).services
         tasks = (await control.list_tasks(pb.ListTasksRequest())).tasks
-        if attached := await asyncio.to_thread(network_services, found, services, tasks):
+        if attached := await asyncio.to_thread(network_services, swarm_network, services, tasks):
             resource["Services"] = attached
     return json_response(resource)
 
@@ -168,10 +168,10 @@ async def _find_local(request: web.Request) -> dict[str, Any] | None:
 async def _swarm_has_name(control: ControlInterface, name: str) -> bool:
     """Whether the swarm is known to have a network of exactly this name, which is not predefined."""
     try:
-        found = (await control.get_network(pb.GetNetworkRequest(reference=name))).network
+        network = (await control.get_network(pb.GetNetworkRequest(reference=name))).network
     except (FailedPrecondition, InvalidArgument, NotFound, Unavailable):
         return False
-    return found.spec.name == name and not networks.is_predefined(found)
+    return network.spec.name == name and not networks.is_predefined(network)
 
 
 async def _known_local_network(engine: Engine, reference: str) -> dict[str, Any]:
@@ -199,22 +199,22 @@ async def _get_swarm_network(request: web.Request, local: dict[str, Any] | None)
 
 async def create(request: web.Request) -> web.StreamResponse:
     """Creates a network: in the swarm if it is an overlay or has swarm scope, else on the engine."""
-    given = {key.casefold(): value for key, value in (await json_of(request)).items()}
-    if given.get("configonly"):
+    request_body = {key.casefold(): value for key, value in (await json_of(request)).items()}
+    if request_body.get("configonly"):
         # A configuration-only network is local and has no driver, whatever the request says.
-        return await _create_local(request, engine_of(request, "networks"), given | {"driver": ""})
-    driver = given.get("driver") or "bridge"
+        return await _create_local(request, engine_of(request, "networks"), request_body | {"driver": ""})
+    driver = request_body.get("driver") or "bridge"
     engine = engine_or_none(request)
-    if driver != networks.OVERLAY and given.get("scope") != networks.SCOPE_SWARM:
+    if driver != networks.OVERLAY and request_body.get("scope") != networks.SCOPE_SWARM:
         if engine is None:
             raise NoEngine(
                 f"a network with driver {driver} needs a Docker Engine, which this node does not have: use "
                 "--driver overlay for a swarm network"
             )
-        return await _create_local(request, engine, given)
-    if given.get("enableipv4") is False:
+        return await _create_local(request, engine, request_body)
+    if request_body.get("enableipv4") is False:
         raise InvalidArgument("IPv4 cannot be disabled in a Swarm scoped network")
-    requested = pb.CreateNetworkRequest(spec=read_resource({**given, "driver": driver}))
+    requested = pb.CreateNetworkRequest(spec=read_resource({**request_body, "driver": driver}))
     if engine is not None and (name := requested.spec.name):
         with contextlib.suppress(Unavailable):
             local = await find_local(engine, name)
@@ -224,15 +224,17 @@ async def create(request: web.Request) -> web.StreamResponse:
     return json_response({"Id": created.network_id, "Warning": "; ".join(created.warnings)}, 201)
 
 
-async def _create_local(request: web.Request, engine: Engine, given: dict[str, Any]) -> web.StreamResponse:
+async def _create_local(
+    request: web.Request, engine: Engine, request_body: dict[str, Any]
+) -> web.StreamResponse:
     """Creates a network on the engine, unless the engine or the swarm has one of that name."""
-    if name := str(given.get("name") or ""):
+    if name := str(request_body.get("name") or ""):
         if await _swarm_has_name(control_of(request), name):
             raise _name_conflict(name)
         if version_of(request) >= _NAMES_ARE_UNIQUE_SINCE:
             # Older engines check for duplicates only with this field, which newer clients leave out.
-            given["checkduplicate"] = True
-    return await pass_on(request, engine, json.dumps(given).encode())
+            request_body["checkduplicate"] = True
+    return await pass_on(request, engine, json.dumps(request_body).encode())
 
 
 def _name_conflict(name: str) -> AlreadyExists:
@@ -274,13 +276,13 @@ async def _wait_for_former_containers(request: web.Request, engine: Engine, netw
 async def change_members(request: web.Request) -> web.StreamResponse:
     """Connects one of the engine's containers to a network, or disconnects it."""
     engine = engine_of(request, "containers")
-    given = await json_of(request)
-    drop_swarm_network_id(given.get("EndpointConfig"))
+    request_body = await json_of(request)
+    drop_swarm_network_id(request_body.get("EndpointConfig"))
     path = ""
     if await find_local(engine, request.match_info["id"]) is None:
         local_network = await local_network_to_join(engine, control_of(request), request.match_info["id"])
         path = f"/networks/{local_network['Id']}/{request.match_info['change']}"
-    return await pass_on(request, engine, json.dumps(given).encode(), path=path)
+    return await pass_on(request, engine, json.dumps(request_body).encode(), path=path)
 
 
 async def local_network_to_join(engine: Engine, control: ControlInterface, reference: str) -> dict[str, Any]:

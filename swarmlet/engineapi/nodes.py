@@ -26,12 +26,12 @@ async def inspect_node(request: web.Request) -> web.Response:
 
 async def update_node(request: web.Request) -> web.Response:
     version = object_version(request, "node")
-    given = {key.casefold(): value for key, value in (await json_of(request)).items()}
+    request_body = {key.casefold(): value for key, value in (await json_of(request)).items()}
     for key in ("Role", "Availability"):
-        if not given.get(key.casefold()):
+        if not request_body.get(key.casefold()):
             # A missing field would mean the enum's first value, and so demote a manager.
             raise InvalidArgument(f'invalid {key}: ""')
-    spec = from_docker(pb.NodeSpec, given)
+    spec = from_docker(pb.NodeSpec, request_body)
     requested = pb.UpdateNodeRequest(node_id=request.match_info["id"], version=version, spec=spec)
     await control_of(request).update_node(requested)
     return done()

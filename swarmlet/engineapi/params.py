@@ -88,12 +88,12 @@ def filters_of(request: web.Request) -> list[pb.Filter]:
     """Parses `{"label": {"a=b": true}}`, as Go's clients write it, or `{"label": ["a=b"]}`, as others do."""
     text = request.query.get("filters", "")
     try:
-        given = json.loads(text) if text else {}
+        values_by_key = json.loads(text) if text else {}
     except (ValueError, RecursionError):
         raise InvalidArgument("invalid filter: the parameter filters is not JSON") from None
-    if not isinstance(given, dict | None):
+    if not isinstance(values_by_key, dict | None):
         raise InvalidArgument('invalid filter: expected an object, such as {"name": ["web"]}')
-    return [_parse_filter(key, values) for key, values in (given or {}).items()]
+    return [_parse_filter(key, values) for key, values in (values_by_key or {}).items()]
 
 
 def _parse_filter(key: str, values: object) -> pb.Filter:
@@ -140,7 +140,7 @@ async def message_of(request: web.Request, kind: type[M]) -> M:
 
 async def json_of(request: web.Request) -> dict[str, Any]:
     """The body as JSON, for requests in which Docker's form differs from the swarm's objects."""
-    data = await _parse(request, lambda found: found)
+    data = await _parse(request, lambda document: document)
     if not isinstance(data, dict):
         raise InvalidArgument("the document: expected an object")
     return data
@@ -169,9 +169,9 @@ async def _read_body(request: web.Request) -> bytes:
         body = await request.read()
     except web.HTTPRequestEntityTooLarge:
         raise _too_large() from None
-    given = request.headers.get("Content-Type", "")
-    if (given or body) and request.content_type != "application/json":
-        raise InvalidArgument(f"unsupported Content-Type header ({given}): must be 'application/json'")
+    content_type = request.headers.get("Content-Type", "")
+    if (content_type or body) and request.content_type != "application/json":
+        raise InvalidArgument(f"unsupported Content-Type header ({content_type}): must be 'application/json'")
     return body
 
 

@@ -40,8 +40,8 @@ def identify(request: web.Request) -> Awaitable[pb.Author]:
     async def author() -> pb.Author:
         if name is not None:
             return pb.Author(kind=CERTIFICATE, name=name)
-        if engine is not None and (found := await _container_author(engine, container_ids)):
-            return found
+        if engine is not None and (container_author := await _container_author(engine, container_ids)):
+            return container_author
         if is_for_tasks:
             # A user id in a container says nothing about the host's accounts.
             return pb.Author(kind=TASK, name="unknown")
@@ -70,7 +70,9 @@ async def _container_author(engine: Engine, container_ids: list[str]) -> pb.Auth
         async with asyncio.timeout(INSPECT_TIMEOUT_SECONDS):
             for container_id in container_ids:
                 with suppress(EngineRefused):
-                    found = await engine.send_request(f"/containers/{container_id}/json")
-                    is_task = TASK_ID_LABEL in (found["Config"].get("Labels") or {})
-                    return pb.Author(kind=TASK if is_task else CONTAINER, name=found["Name"].lstrip("/"))
+                    description = await engine.send_request(f"/containers/{container_id}/json")
+                    is_task = TASK_ID_LABEL in (description["Config"].get("Labels") or {})
+                    return pb.Author(
+                        kind=TASK if is_task else CONTAINER, name=description["Name"].lstrip("/")
+                    )
     return None

@@ -35,9 +35,9 @@ def keep_unknown(requested: Message, current: Message, version: Version) -> None
     A field's `docker_api` option in the proto names the version that introduced it.
     """
     marks = marked_fields(current.DESCRIPTOR, pb.docker_api)
-    given = {field.name for field, _ in requested.ListFields()}
+    present_names = {field.name for field, _ in requested.ListFields()}
     for field, value in current.ListFields():
-        since, is_given = marks.get(field.name), field.name in given
+        since, is_given = marks.get(field.name), field.name in present_names
         if since and (since == "none" or version < tuple(map(int, since.split(".")))):
             if not is_given:
                 requested.MergeFrom(type(requested)(**{field.name: value}))

@@ -115,8 +115,10 @@ async def _hijack(request: web.Request, engine: Engine, target: str) -> web.Stre
 def _upgrade_headers(request: web.Request) -> list[tuple[str, str]]:
     upgrade = request.headers.get(hdrs.UPGRADE)
     # The end of the connection ends every answer, since its length is not parsed here.
-    own = [("Connection", "Upgrade, close"), ("Upgrade", upgrade)] if upgrade else [("Connection", "close")]
-    return own + [
+    connection_headers = (
+        [("Connection", "Upgrade, close"), ("Upgrade", upgrade)] if upgrade else [("Connection", "close")]
+    )
+    return connection_headers + [
         (name, value)
         for name, value in request.headers.items()
         if _is_end_to_end_header(name) and name.lower() != "content-length"
@@ -126,9 +128,9 @@ def _upgrade_headers(request: web.Request) -> list[tuple[str, str]]:
 class _Hijacked(asyncio.StreamReaderProtocol):
     """The protocol of a hijacked connection. It notifies the former HTTP handler of the connection's end."""
 
-    def __init__(self, reader: asyncio.StreamReader, former: RequestHandler) -> None:
+    def __init__(self, reader: asyncio.StreamReader, previous_handler: RequestHandler) -> None:
         super().__init__(reader)
-        self._former = former
+        self._former = previous_handler
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)

@@ -24,15 +24,17 @@ async def list_all(kind: str, request: web.Request) -> web.Response:
     filters = filters_of(request)
     # Whole names, where the filter `name` matches prefixes.
     names = {name for filter_ in filters if filter_.key == "names" for name in filter_.values}
-    known = [filter_ for filter_ in filters if filter_.key != "names"]
-    found = getattr(await send_request(control_of(request), f"list_{kind}s", filters=known), f"{kind}s")
-    return await listing([item for item in found if not names or item.spec.name in names])
+    store_filters = [filter_ for filter_ in filters if filter_.key != "names"]
+    stored_objects = getattr(
+        await send_request(control_of(request), f"list_{kind}s", filters=store_filters), f"{kind}s"
+    )
+    return await listing([item for item in stored_objects if not names or item.spec.name in names])
 
 
 async def inspect(kind: str, request: web.Request) -> web.Response:
     """Returns a secret or config as Docker's JSON."""
-    found = await send_request(control_of(request), f"get_{kind}", reference=request.match_info["id"])
-    return json_response(to_docker(getattr(found, kind)))
+    response = await send_request(control_of(request), f"get_{kind}", reference=request.match_info["id"])
+    return json_response(to_docker(getattr(response, kind)))
 
 
 async def create(kind: str, request: web.Request) -> web.Response:

@@ -149,8 +149,10 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
         plan.warnings.append(
             f"the engine needs {_FORWARDING_SETTING.strip()} at boot: set it in /etc/sysctl.d"
         )
-    kept = [path for path in (flags.state_dir, SETTINGS, _RELEASES) if path.exists() and path not in files]
-    plan.notes += [f"Kept {path}" for path in kept]
+    retained_paths = [
+        path for path in (flags.state_dir, SETTINGS, _RELEASES) if path.exists() and path not in files
+    ]
+    plan.notes += [f"Kept {path}" for path in retained_paths]
     return plan
 
 

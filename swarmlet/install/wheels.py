@@ -138,8 +138,10 @@ def repack(installed: metadata.Distribution, tag: str) -> Wheel:
         return _pure_wheel(stem, sources, {"METADATA": installed.read_text("PKG-INFO") or ""})
     files = [file for file in installed.files or () if ".." not in file.parts and file.suffix != ".pyc"]
     stem = next(file.parent.name for file in files if file.name == "WHEEL").removesuffix(".dist-info")
-    kept = ((file.as_posix(), file.read_binary()) for file in files if file.name not in _INSTALLER_METADATA)
-    return Wheel(f"{stem}-{tag}.whl", _zipped(kept))
+    contents = (
+        (file.as_posix(), file.read_binary()) for file in files if file.name not in _INSTALLER_METADATA
+    )
+    return Wheel(f"{stem}-{tag}.whl", _zipped(contents))
 
 
 def _download(pins: Sequence[str], host_tags: Sequence[str]) -> list[Wheel]:
@@ -157,20 +159,20 @@ def _download(pins: Sequence[str], host_tags: Sequence[str]) -> list[Wheel]:
         return [Wheel(path.name, path.read_bytes()) for path in Path(directory).glob("*.whl")]
 
 
-def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[metadata.Distribution]:
+def _required(requirements: Iterable[str], seen_names: set[str]) -> Iterator[metadata.Distribution]:
     """Yields the installed packages of the requirements and, recursively, their dependencies, each once."""
     for requirement in requirements:
         name = _name_of(requirement)
-        if name in seen or "extra ==" in requirement:
+        if name in seen_names or "extra ==" in requirement:
             continue
-        seen.add(name)
+        seen_names.add(name)
         try:
             installed = metadata.distribution(name)
         except metadata.PackageNotFoundError:
             # For another system, or another Python.
             continue
         yield installed
-        yield from _required(installed.requires or (), seen)
+        yield from _required(installed.requires or (), seen_names)
 
 
 def _name_of(requirement: str) -> str:

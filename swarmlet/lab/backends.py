@@ -226,8 +226,8 @@ class SeparateHosts:
         for node in self._layout.nodes:
             host = self._host(node)
             if self._init_pids(node):
-                found = engines.load_missing(host.engine_socket, directory, host.directory)
-                errors += [f"{node.name}: {error}" for error in found]
+                load_errors = engines.load_missing(host.engine_socket, directory, host.directory)
+                errors += [f"{node.name}: {error}" for error in load_errors]
         if errors:
             raise Unavailable("\n".join(errors))
 
@@ -297,8 +297,8 @@ def clear_hosts(directory: Path) -> None:
 def traces_of_hosts(directory: Path) -> list[str]:
     """Lists the control groups and the network interface that remain of the lab's hosts."""
     lab_id = layouts.lab_id(directory)
-    found = [str(group) for group in processes.groups(group_prefix(lab_id))]
+    traces = [str(group) for group in processes.groups(group_prefix(lab_id))]
     with contextlib.suppress(OSError):
         if Path("/sys/class/net", machine_link(lab_id)).exists():
-            found.append(f"interface {machine_link(lab_id)}")
-    return found
+            traces.append(f"interface {machine_link(lab_id)}")
+    return traces

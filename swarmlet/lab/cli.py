@@ -85,24 +85,24 @@ def _parse_memory(_ctx: click.Context, _option: click.Parameter, text: str | Non
 
 
 def _check_vm_options(ctx: click.Context) -> None:
-    given = ctx.params
+    flags = ctx.params
     for name, flag in (("image", "--image"), ("memory_mib", "--memory")):
-        if given[name] and not given["vms"]:
+        if flags[name] and not flags["vms"]:
             raise click.UsageError(f"{flag} applies only to virtual machines: add --vms", ctx)
-    if not given["vms"] and sys.platform != "linux":
+    if not flags["vms"] and sys.platform != "linux":
         raise FailedPrecondition(
             f"nodes need Linux; `swarmlet lab {ctx.info_name} --vms` runs them on virtual machines"
         )
-    if given["vms"] and given.get("hosts"):
+    if flags["vms"] and flags.get("hosts"):
         raise click.UsageError("--vms and --hosts are two kinds of lab: choose one", ctx)
-    if given["vms"] and given["runtime"] == "process":
+    if flags["vms"] and flags["runtime"] == "process":
         raise click.UsageError("virtual machines run containers: leave out --runtime process", ctx)
 
 
 def _interrupt_at_sigterm(ctx: click.Context) -> None:
     """Makes SIGTERM act like Ctrl-C, until the command ends."""
-    former = signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
-    ctx.call_on_close(lambda: signal.signal(signal.SIGTERM, former))
+    previous_handler = signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    ctx.call_on_close(lambda: signal.signal(signal.SIGTERM, previous_handler))
 
 
 @lab.command()
@@ -228,8 +228,8 @@ def status(form: str, directory: Path | None) -> None:
     # The last report of a stopped lab is still there.
     forwarded = [] if is_stopped else ports.load(current_lab.layout)
     if form == "json":
-        listed = {"ports": [vars(port) for port in forwarded]} if current_lab.layout.vms else {}
-        click.echo(json.dumps({"nodes": [vars(node) for node in nodes], **listed}))
+        port_entries = {"ports": [vars(port) for port in forwarded]} if current_lab.layout.vms else {}
+        click.echo(json.dumps({"nodes": [vars(node) for node in nodes], **port_entries}))
         return
     rows = [("NAME", "ROLE", "STATE", "ADDRESS", "HOST")]
     for node in nodes:

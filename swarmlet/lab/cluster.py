@@ -371,11 +371,11 @@ def down(directory: Path) -> None:
 def traces(directory: Path) -> list[str]:
     """All traces of a lab in `directory`, even without its files; to check that nothing is left."""
     lab_id = layouts.lab_id(directory)
-    found = [f"process {pid}" for pid in sorted(pidfiles.find_all(directory))]
-    found += [str(group) for group in processes.groups(partitions.group_prefix(lab_id))]
-    found += backends.traces_of_hosts(directory)
-    found += [f"packet filter table {partitions.table(lab_id)}"] if partitions.cut_nodes(lab_id) else []
-    return found + ([str(path) for path in layouts.owned_entries(directory)] if directory.is_dir() else [])
+    remains = [f"process {pid}" for pid in sorted(pidfiles.find_all(directory))]
+    remains += [str(group) for group in processes.groups(partitions.group_prefix(lab_id))]
+    remains += backends.traces_of_hosts(directory)
+    remains += [f"packet filter table {partitions.table(lab_id)}"] if partitions.cut_nodes(lab_id) else []
+    return remains + ([str(path) for path in layouts.owned_entries(directory)] if directory.is_dir() else [])
 
 
 def _known_layout(directory: Path) -> Layout | None:

@@ -112,8 +112,8 @@ def _owned(url: str, node_id: str, *states: str) -> list[dict[str, Any]]:
     from swarmlet.runtime.docker.config import OWNER_LABEL
 
     with engines.client(engine_url(url)) as api:
-        found = api.containers(all=True, filters={"label": f"{OWNER_LABEL}={node_id}"})
-    return [container for container in found if not states or container["State"] in states]
+        entries = api.containers(all=True, filters={"label": f"{OWNER_LABEL}={node_id}"})
+    return [container for container in entries if not states or container["State"] in states]
 
 
 def _for_each_container(

@@ -324,7 +324,9 @@ class Scenario:
     async def _is_updated(self) -> bool:
         async with await self._connect_to_leader() as client:
             (service,) = [
-                listed for listed in await client.services(timeout=2.0) if listed.spec.name == SERVICE
+                candidate
+                for candidate in await client.services(timeout=2.0)
+                if candidate.spec.name == SERVICE
             ]
         return service.update_status.state == pb.UPDATE_STATE_COMPLETED
 

@@ -111,11 +111,11 @@ def prepare_hosts(load_image: Callable[[Path, str], None], busybox: Path | None 
 
 
 def static_busybox() -> Path | None:
-    found = shutil.which("busybox", path=_TASK_PATH)
-    if found is None:
+    path = shutil.which("busybox", path=_TASK_PATH)
+    if path is None:
         return None
     # A dynamic program names its loader at its beginning, and an empty image has none.
-    return None if b"/ld-" in Path(found).read_bytes()[:4096] else Path(found)
+    return None if b"/ld-" in Path(path).read_bytes()[:4096] else Path(path)
 
 
 def _write_root_file_system(busybox: Path, file: Path) -> None:

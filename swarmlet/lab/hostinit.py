@@ -188,14 +188,14 @@ def make_mounts(directory: Path, shares_disk: bool) -> None:
     mounts.unmount("/run/cgroup")
     Path("/run/cgroup").rmdir()
     if shares_disk:
-        for own in _ENGINE_DIRECTORIES:
-            Path(own).mkdir(exist_ok=True)
+        for private_directory in _ENGINE_DIRECTORIES:
+            Path(private_directory).mkdir(exist_ok=True)
         for system in filter(os.path.isdir, SYSTEM_DIRECTORIES):
             mounts.set_read_only(system, True)
         if any(map(directory.resolve().parent.is_relative_to, SYSTEM_DIRECTORIES)):
             mounts.set_read_only(directory.parent, False)
-        for own in _ENGINE_DIRECTORIES:
-            mounts.mount("tmpfs", own, "mode=755")
+        for private_directory in _ENGINE_DIRECTORIES:
+            mounts.mount("tmpfs", private_directory, "mode=755")
         for plugins in (directory / "plugins", Path("/etc/docker/plugins")):
             plugins.mkdir(exist_ok=True)
         mounts.bind(str(directory / "plugins"), "/etc/docker/plugins")

@@ -41,15 +41,15 @@ def enter(host: Path, root: Path, environment: Path) -> None:
     mounts.change_root(top)
 
 
-def _overlay(source: Path, place: Path) -> Path:
-    """Mounts an overlay of `source` that keeps its changes in `place`, and returns the mount point."""
+def _overlay(source: Path, directory: Path) -> Path:
+    """Mounts an overlay of `source` that keeps its changes in `directory`, and returns the mount point."""
     for name in ("root", "changes", "work"):
-        (place / name).mkdir(parents=True, exist_ok=True)
+        (directory / name).mkdir(parents=True, exist_ok=True)
     # Relative names need no quoting in the options of a mount, whatever the directories are called.
-    os.chdir(place)
+    os.chdir(directory)
     mounts.bind(source, "root", below=False)
     mounts.mount("overlay", "root", "lowerdir=root,upperdir=changes,workdir=work")
-    return place / "root"
+    return directory / "root"
 
 
 def _bind_into_root(source: Path, top: Path, path: Path) -> None:

@@ -217,7 +217,7 @@ def first_process(parent: int) -> int:
 
 def first_processes(pids: frozenset[int]) -> frozenset[int]:
     """Those of `pids` that are the first in a pid namespace directly below this one."""
-    found = set()
+    first_pids = set()
     for pid in pids:
         try:
             status = Path(f"/proc/{pid}/status").read_text()
@@ -225,8 +225,8 @@ def first_processes(pids: frozenset[int]) -> frozenset[int]:
             continue
         levels = next((line.split()[1:] for line in status.splitlines() if line.startswith("NSpid:")), [])
         if len(levels) == 2 and levels[1] == "1":
-            found.add(pid)
-    return frozenset(found)
+            first_pids.add(pid)
+    return frozenset(first_pids)
 
 
 def power_off(pids: frozenset[int]) -> None:

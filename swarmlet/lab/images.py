@@ -32,14 +32,14 @@ def keep(file: Path, name: str, directory: Path) -> Path:
     with locked(directory):
         number = 1 + max((int(archive.stem) for archive in directory.glob("*.tar")), default=0)
         (directory / f"{number}.name").write_text(name)
-        kept = directory / f"{number}.tar"
-        temporary = kept.with_suffix(".new")
+        copy_path = directory / f"{number}.tar"
+        temporary = copy_path.with_suffix(".new")
         try:
             shutil.copyfile(file, temporary)
         except OSError as error:
             raise InvalidArgument(f"cannot read {file}: {error.strerror}") from error
-        temporary.replace(kept)
-    return kept
+        temporary.replace(copy_path)
+    return copy_path
 
 
 def is_archive(file: Path) -> bool:

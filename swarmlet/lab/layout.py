@@ -296,12 +296,12 @@ def machine_routes() -> list[IPv4Network]:
 
     Without the default route.
     """
-    shown = subprocess.run(
+    listing = subprocess.run(
         ["ip", "-json", "-4", "route", "show", "table", "all"], capture_output=True, text=True, check=False
     )
-    if shown.returncode != 0:
-        raise FailedPrecondition(f"cannot read the routes of this machine: {shown.stderr.strip()}")
-    targets = (route["dst"] for route in json.loads(shown.stdout or "[]"))
+    if listing.returncode != 0:
+        raise FailedPrecondition(f"cannot read the routes of this machine: {listing.stderr.strip()}")
+    targets = (route["dst"] for route in json.loads(listing.stdout or "[]"))
     return [IPv4Network(target, strict=False) for target in targets if target != "default"]
 
 

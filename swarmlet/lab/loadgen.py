@@ -259,12 +259,12 @@ class _Target:
 
     async def _exchange(self, connection: _Connection) -> bytes:
         """Sends the request on the connection, pools or closes it, and returns the body of a 200."""
-        kept = False
+        is_pooled = False
         try:
             response = await connection.exchange(self._request)
-            kept = self._keep_alive and response.is_reusable
+            is_pooled = self._keep_alive and response.is_reusable
         finally:
-            if kept:
+            if is_pooled:
                 self._idle.append(connection)
             else:
                 connection.close()

@@ -116,17 +116,20 @@ def require_cut() -> None:
 
 def rules(lab_id: str, name: str, group: Path, mark: int, container_addresses: Iterable[str]) -> str:
     """The nft script of one cut, applied as one transaction."""
-    own = f'socket cgroupv2 level {_GROUP_DEPTH} "{group.relative_to(_CGROUP_ROOT)}"'
+    group_match = f'socket cgroupv2 level {_GROUP_DEPTH} "{group.relative_to(_CGROUP_ROOT)}"'
     lines = {
         # First of all hooks, before anything may have accepted the packet.
-        "out": ["type filter hook output priority raw; policy accept;", f"{own} meta mark set {mark:#x}"],
+        "out": [
+            "type filter hook output priority raw; policy accept;",
+            f"{group_match} meta mark set {mark:#x}",
+        ],
         "in": [
             "type filter hook input priority raw; policy accept;",
-            f"meta mark {mark:#x} {own} ct mark set {mark:#x} accept",
+            f"meta mark {mark:#x} {group_match} ct mark set {mark:#x} accept",
             # Handshakes and resets come from no socket: known by the connection they belong to.
             f"ct mark {mark:#x} accept",
             f"meta mark {mark:#x} drop",
-            f"{own} drop",
+            f"{group_match} drop",
         ],
         "fwd": ["type filter hook forward priority raw; policy accept;"],
     }
@@ -136,7 +139,7 @@ def rules(lab_id: str, name: str, group: Path, mark: int, container_addresses: I
             f"meta mark != {mark:#x} ip daddr {{ {addresses} }} drop",
         ]
         # Before the rules for marks: packets from containers have none.
-        lines["in"].insert(1, f"ip saddr {{ {addresses} }} {own} accept")
+        lines["in"].insert(1, f"ip saddr {{ {addresses} }} {group_match} accept")
         lines["in"].append(f"ip saddr {{ {addresses} }} drop")
         lines["fwd"] += [f"ip saddr {{ {addresses} }} drop", f"ip daddr {{ {addresses} }} drop"]
     chains = "\n".join(

@@ -53,10 +53,10 @@ def find(lab: Path, name: Path) -> frozenset[int]:
 
 def find_all(lab: Path) -> frozenset[int]:
     """The pids of all processes of a lab of any kind."""
-    found = frozenset(pid for path in directory(lab).glob("*.pid") for pid in _holder(path))
+    holder_pids = frozenset(pid for path in directory(lab).glob("*.pid") for pid in _holder(path))
     if processes.HAS_PROC or not directory(lab).is_dir():
-        return found | processes.marked(layouts.lab_marker(lab))
-    return found
+        return holder_pids | processes.marked(layouts.lab_marker(lab))
+    return holder_pids
 
 
 def _pid_file(lab: Path, name: Path) -> Path:

@@ -56,8 +56,8 @@ async def start(lab: cluster.Lab | VmLab) -> list[str]:
     try:
         await lab.wait_ready(names, timeout=cluster.UP_TIMEOUT_SECONDS * layout.slowdown)
     except Unavailable as error:
-        advice = "`swarmlet lab heal NODE` undoes a cut" if cut else "see `swarmlet lab logs NODE`"
-        raise Unavailable(f"the nodes run, but are {error.message}; {advice}") from error
+        hint = "`swarmlet lab heal NODE` undoes a cut" if cut else "see `swarmlet lab logs NODE`"
+        raise Unavailable(f"the nodes run, but are {error.message}; {hint}") from error
     return names
 
 

@@ -116,15 +116,17 @@ def remove_matching_groups(pattern: str) -> None:
     Their processes must have ended.
     """
     deadline = time.monotonic() + _GROUP_TIMEOUT_SECONDS
-    while left := _matching_groups(pattern):
-        for group in left:
+    while remaining_groups := _matching_groups(pattern):
+        for group in remaining_groups:
             for below, _, _ in os.walk(group, topdown=False):
                 try:
                     Path(below).rmdir()
                 except OSError:  # the kernel counts a dead process for a moment longer
                     continue
         if time.monotonic() > deadline:
-            raise FailedPrecondition(f"cannot remove the control groups {', '.join(map(str, left))}")
+            raise FailedPrecondition(
+                f"cannot remove the control groups {', '.join(map(str, remaining_groups))}"
+            )
         if _matching_groups(pattern):
             time.sleep(_POLL_SECONDS)
 
@@ -196,13 +198,13 @@ def descendants(pids: Iterable[int]) -> frozenset[int]:
     children: dict[int, list[int]] = {}
     for record in procfs.living_processes():
         children.setdefault(record.parent, []).append(record.pid)
-    found: set[int] = set()
+    descendant_pids: set[int] = set()
     rest = list(pids)
     while rest:
-        below = [pid for pid in children.get(rest.pop(), ()) if pid not in found]
-        found.update(below)
+        below = [pid for pid in children.get(rest.pop(), ()) if pid not in descendant_pids]
+        descendant_pids.update(below)
         rest += below
-    return frozenset(found)
+    return frozenset(descendant_pids)
 
 
 def spawn(

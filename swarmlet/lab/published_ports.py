@@ -61,8 +61,8 @@ async def _answers(lab: ClusterView, client: NodeClient, service: pb.Service, ab
     async def has_fault() -> bool:
         request = pb.DiagnoseNetworksRequest(reference=service.id, published_ports=True)
         responses = client.control.DiagnoseNetworks(request, timeout=seconds)
-        found = [finding async for response in responses for finding in response.diagnosis.findings]
-        return any(finding.kind in _FAULTS and finding.node_id not in absent_ids for finding in found)
+        findings = [finding async for response in responses for finding in response.diagnosis.findings]
+        return any(finding.kind in _FAULTS and finding.node_id not in absent_ids for finding in findings)
 
     if lab.layout.vms:
         forwarded = await asyncio.to_thread(ports.load, lab.layout)

@@ -90,7 +90,7 @@ def compile_package(directory: Path) -> None:
 
 def _has_program(directory: Path, program: str) -> bool:
     # Not `exists`: seen from here, a symlink to an absolute path leads out of the root.
-    return any(os.path.lexists(directory / place / program) for place in _PROGRAM_DIRECTORIES)
+    return any(os.path.lexists(directory / subdirectory / program) for subdirectory in _PROGRAM_DIRECTORIES)
 
 
 def _python_of(directory: Path) -> str:

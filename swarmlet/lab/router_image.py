@@ -72,5 +72,5 @@ def write(program: Path, file: Path, name: str = IMAGE, user: str = "") -> None:
 
 def find_program(path: str | None = None) -> Path | None:
     """Returns the path of Traefik, looked for in `path` or else in $PATH."""
-    found = shutil.which("traefik", path=path)
-    return None if found is None else Path(found)
+    program = shutil.which("traefik", path=path)
+    return None if program is None else Path(program)

@@ -89,8 +89,8 @@ def take_down(show: Show, directory: Path, dir_flags: list[str]) -> None:
     show.chapter("Down: nothing stays behind")
     show.command(["swarmlet", "lab", "down", *dir_flags])
     cluster.down(directory)
-    left = cluster.traces(directory)
-    show.holds("no process, socket, rule or file of it is left", not left, ", ".join(left))
+    traces = cluster.traces(directory)
+    show.holds("no process, socket, rule or file of it is left", not traces, ", ".join(traces))
 
 
 def say_kept(show: Show, directory: Path, dir_flags: list[str]) -> None:

@@ -113,9 +113,9 @@ class ClusterView(ABC):
         by_id |= await asyncio.to_thread(
             lambda: {node.present_id(): node.name for node in self.layout.nodes if node.node_id}
         )
-        listed = {node.id: node for node in nodes}
+        nodes_by_id = {node.id: node for node in nodes}
         # A node that has joined again may be listed twice. Its present id comes last, and so counts.
-        named = {name: listed[node_id] for node_id, name in by_id.items() if node_id in listed}
+        named = {name: nodes_by_id[node_id] for node_id, name in by_id.items() if node_id in nodes_by_id}
         # Others may not have noticed yet that their leader is dead.
         leader = by_id.get(info.leader_id, "")
         return leader if leader in live else "", named
@@ -130,12 +130,12 @@ class ClusterView(ABC):
     async def statuses(self) -> list[NodeStatus]:
         """The state of every node. Works whichever nodes are dead."""
         leader = ""
-        known: dict[str, pb.Node] = {}
+        swarm_nodes: dict[str, pb.Node] = {}
         with contextlib.suppress(Unavailable):
-            leader, known = await self.view()
+            leader, swarm_nodes = await self.view()
         daemons, cut = await asyncio.to_thread(lambda: (self._daemons(), self.cut_nodes()))
         return [
-            self._status(node, daemons[node.name], known.get(node.name), leader, cut)
+            self._status(node, daemons[node.name], swarm_nodes.get(node.name), leader, cut)
             for node in self.layout.nodes
         ]
 
@@ -198,7 +198,7 @@ class ClusterView(ABC):
         self,
         node: NodeLayout,
         daemon: frozenset[int],
-        known: pb.Node | None,
+        swarm_node: pb.Node | None,
         leader: str,
         cut: frozenset[str],
     ) -> NodeStatus:
@@ -208,13 +208,13 @@ class ClusterView(ABC):
             state = "paused"
         elif node.name in cut:
             state = "cut"
-        elif known is None:
+        elif swarm_node is None:
             state = "Unknown"
         else:
-            state = word_of(pb.NodeState, known.status.state).capitalize()
+            state = word_of(pb.NodeState, swarm_node.status.state).capitalize()
         role = node.role
-        if known is not None:
-            role = word_of(pb.NodeRole, known.spec.role)
+        if swarm_node is not None:
+            role = word_of(pb.NodeRole, swarm_node.spec.role)
         return NodeStatus(node.name, node.host, node.address, role, state, node.name == leader)
 
 

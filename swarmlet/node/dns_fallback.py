@@ -94,7 +94,7 @@ def main() -> None:
     """Waits until the daemon ends or hangs, then serves the containers' DNS until a daemon takes over."""
     attachments, endpoints = map(Path, sys.argv[1:])
     pid_file = attachments.with_name(_PID_FILE)
-    own = f"{os.getpid()}\n"
+    pid_line = f"{os.getpid()}\n"
     _wait_for_silence()
 
     import asyncio
@@ -108,14 +108,14 @@ def main() -> None:
     def is_relieved() -> bool:
         try:
             # On a full disk the file stays empty.
-            return pid_file.read_text() not in (own, "")
+            return pid_file.read_text() not in (pid_line, "")
         except OSError:
             # A daemon has taken over, or the node has left the swarm.
             return True
 
     def announce_ready() -> None:
         with suppress(OSError):
-            pid_file.write_text(own)
+            pid_file.write_text(pid_line)
         os.dup2(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC), sys.stdout.fileno())
 
     table = TableFile(endpoints, BOOT_ID.read_text().strip()).load()

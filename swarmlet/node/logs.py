@@ -33,20 +33,20 @@ class RepeatFilter:
     """Lets equal lines that are logged with `may_repeat=True` pass once a minute, and counts the others."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, tuple[float, int]] = {}
+        self._repetitions: dict[str, tuple[float, int]] = {}
         """By line: when it last passed, and how often it was dropped since."""
 
     def __call__(self, _logger: object, _level: str, line: EventDict) -> EventDict:
         if not line.pop("may_repeat", False):
             return line
         key, now = repr(line), time.monotonic()
-        passed_at, dropped = self._seen.pop(key, (-math.inf, 0))
+        passed_at, dropped = self._repetitions.pop(key, (-math.inf, 0))
         if now - passed_at < REPEAT_SECONDS:
-            self._seen[key] = passed_at, dropped + 1
+            self._repetitions[key] = passed_at, dropped + 1
             raise structlog.DropEvent
-        self._seen[key] = now, 0
-        if len(self._seen) > _LINES_MAX:
-            del self._seen[next(iter(self._seen))]
+        self._repetitions[key] = now, 0
+        if len(self._repetitions) > _LINES_MAX:
+            del self._repetitions[next(iter(self._repetitions))]
         return {**line, "repeated": dropped} if dropped else line
 
 

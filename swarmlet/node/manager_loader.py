@@ -45,10 +45,10 @@ def is_replaced() -> bool:
 def _code_on_disk() -> tuple[int, int] | None:
     """Returns the inode and mtime of the package's `__init__.py`, which identify an installation."""
     try:
-        found = os.stat(swarmlet.__file__)  # noqa: PTH116 - asked before each command
+        file_status = os.stat(swarmlet.__file__)  # noqa: PTH116 - asked before each command
     except OSError:
         return None
-    return found.st_ino, found.st_mtime_ns
+    return file_status.st_ino, file_status.st_mtime_ns
 
 
 _STARTED_WITH = _code_on_disk()

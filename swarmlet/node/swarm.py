@@ -187,8 +187,8 @@ class SwarmNode:
 
     def _dial_address(self, address: str) -> str:
         """Returns the address to dial for a manager: the local listener's for this node itself."""
-        own = "" if self._copy.reason else self.membership.advertise_addr
-        return address_from_here(address, own, self._config.listen_addr)
+        advertised_address = "" if self._copy.reason else self.membership.advertise_addr
+        return address_from_here(address, advertised_address, self._config.listen_addr)
 
     async def task_usages(self) -> list[tuple[pb.Task, Usage]]:
         """The present resource usage of the tasks on this node."""
@@ -362,9 +362,9 @@ class SwarmNode:
 
     def _is_demoted(self, manager: Manager) -> bool:
         """Whether this manager knows that its own Raft group has demoted it."""
-        own = manager.store.view.nodes.get(self.identity.node_id)
+        local_node = manager.store.view.nodes.get(self.identity.node_id)
         # The group may remove this manager before its own log has applied the demotion.
-        return self._was_demoted or (own is not None and own.spec.role == pb.NODE_ROLE_WORKER)
+        return self._was_demoted or (local_node is not None and local_node.spec.role == pb.NODE_ROLE_WORKER)
 
     async def _wait_for_demotion(self) -> None:
         """Waits until the manager has stopped and discarded its state, but not for ever."""
@@ -389,8 +389,8 @@ class SwarmNode:
         self._is_stopping = True
         await cancel(*(task for task in self._tasks if task.get_name() == "agent"))
         await self.agent.stop()
-        if not engine_error and (left := await self.agent.remove_all_tasks(REMOVAL_STALL_SECONDS)):
-            engine_error = f"the daemon's log has its errors for {counted(left, 'task')}"
+        if not engine_error and (remaining_count := await self.agent.remove_all_tasks(REMOVAL_STALL_SECONDS)):
+            engine_error = f"the daemon's log has its errors for {counted(remaining_count, 'task')}"
         if engine_error:
             warnings.append(containers_left_warning(self.identity.node_id, engine_error))
         with contextlib.suppress(TimeoutError):
@@ -549,25 +549,25 @@ class SwarmNode:
             # This manager has moved to another address, and still found a majority.
             await manager.raft.add_member(member)
             return
-        known = [*manager.raft.peer_addresses(), *self.membership.managers]
-        others = [address for address in dict.fromkeys(known) if address not in ("", manager.address)]
+        addresses = [*manager.raft.peer_addresses(), *self.membership.managers]
+        others = [address for address in dict.fromkeys(addresses) if address not in ("", manager.address)]
         await join_group(others, member, self._renewer.any_manager)
 
     def _known_managers(self) -> Sequence[str]:
         manager = self.manager
-        known = (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
-        return (*known, *self.membership.managers)
+        addresses = (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
+        return (*addresses, *self.membership.managers)
 
     def _managers_changed(self, addresses: Sequence[str]) -> None:
         if set(addresses) != set(self.membership.managers):
             self.remember(replace(self.membership, managers=tuple(addresses)))
 
-    def _correct_address(self, manager: Manager, listed: Sequence[pb.ManagerAddress]) -> None:
+    def _correct_address(self, manager: Manager, managers: Sequence[pb.ManagerAddress]) -> None:
         """Registers this manager's address again if the leader has another, which its own log may lack."""
-        own = {entry.address for entry in listed if entry.node_id == self.identity.node_id}
+        registered_addresses = {entry.address for entry in managers if entry.node_id == self.identity.node_id}
         # A manager that is leaving has cancelled its "role" task.
         running = {task.get_name() for task in self._tasks}
-        if own - {manager.address} and "role" in running and "join" not in running:
+        if registered_addresses - {manager.address} and "role" in running and "join" not in running:
             self._spawn(self._join_group(manager), "join")
 
     def remember(self, membership: Membership) -> None:

@@ -106,8 +106,8 @@ class Consensus(Protocol):
         can no longer be sure to lead.
         """
 
-    async def leadership(self, seen: int) -> int:
-        """Waits until the count of leadership changes is above `seen`; returns the count.
+    async def leadership(self, change_count: int) -> int:
+        """Waits until the count of leadership changes is above `change_count`; returns the count.
 
         Start with 0. The count rises whenever is_leader, leader or term changed.
         """

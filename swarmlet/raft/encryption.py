@@ -73,10 +73,10 @@ class FileSeal:
         check = self.key.seal(b"", self.names)
         return self.names + _CRC.pack(zlib.crc32(check, zlib.crc32(self.names))) + check
 
-    def seal(self, data: bytes, place: bytes) -> bytes:
-        """Encrypts `data`, bound to this file and to its position `place`."""
-        return self.key.seal(data, self.names + place)
+    def seal(self, data: bytes, position: bytes) -> bytes:
+        """Encrypts `data`, bound to this file and to its position `position`."""
+        return self.key.seal(data, self.names + position)
 
-    def open(self, sealed: bytes, place: bytes) -> bytes:
-        """Decrypts the part of the file at `place`. Raises SealBroken."""
-        return self.key.open(sealed, self.names + place)
+    def open(self, sealed: bytes, position: bytes) -> bytes:
+        """Decrypts the part of the file at `position`. Raises SealBroken."""
+        return self.key.open(sealed, self.names + position)

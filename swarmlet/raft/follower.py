@@ -24,10 +24,14 @@ class FollowerRole(Elections):
         if previous < self.commit_index:
             # Committed entries must match the leader's: only those after them may be replaced.
             entries = [entry for entry in entries if entry[1] > self.commit_index]
-        elif (own := self._entry(previous)) is None or own[2] != previous_term:
-            self._reject(sender, append, own)
+        elif (local_entry := self._entry(previous)) is None or local_entry[2] != previous_term:
+            self._reject(sender, append, local_entry)
             return
-        while entries and (own := self._entry(entries[0][1])) is not None and own[2] == entries[0][2]:
+        while (
+            entries
+            and (local_entry := self._entry(entries[0][1])) is not None
+            and local_entry[2] == entries[0][2]
+        ):
             del entries[0]
         if entries:
             self._truncate_from(entries[0][1])
@@ -60,26 +64,26 @@ class FollowerRole(Elections):
 
     def _contradicts(self, index: int, term: int, stated_checksum: int | None) -> bool:
         """Whether the leader's entry differs from a committed one here, or from one of the same term."""
-        own = self._entry(index)
-        if own is None:
+        local_entry = self._entry(index)
+        if local_entry is None:
             # Entries in the snapshot have no later term than the first one that is still in the log.
             return index <= self.commit_index and term > self._journal[0][2]
-        if own[2] != term:
+        if local_entry[2] != term:
             return index <= self.commit_index
         # An installed snapshot leaves a placeholder for its last entry, as the first of a log.
         are_real = index > self._journal[0][1] and stated_checksum != checksum(NOOP)
-        return are_real and stated_checksum not in (None, checksum(own[0]))
+        return are_real and stated_checksum not in (None, checksum(local_entry[0]))
 
-    def _reject(self, sender: str, append: pb.AppendEntries, own: Entry | None) -> None:
+    def _reject(self, sender: str, append: pb.AppendEntries, local_entry: Entry | None) -> None:
         """Rejects an append that does not match this log, and replies with the index to resend from."""
-        if own is None:
+        if local_entry is None:
             next_index = min(self.last_index + 1, append.prev_index)
         else:
             # Skip the whole conflicting term, but never what is committed.
             next_index = append.prev_index
             while next_index > self.commit_index + 1:
                 before = self._entry(next_index - 1)
-                if before is None or before[2] != own[2]:
+                if before is None or before[2] != local_entry[2]:
                     break
                 next_index -= 1
         reply = pb.AppendReply(reset=True, next_index=max(next_index, 2), round=append.round)
@@ -143,8 +147,8 @@ class FollowerRole(Elections):
             self._incoming = None
         if snapshot.last_index <= self.commit_index:
             return
-        own = self._entry(snapshot.last_index)
-        continues_here = own is not None and own[2] == snapshot.last_term
+        local_entry = self._entry(snapshot.last_index)
+        continues_here = local_entry is not None and local_entry[2] == snapshot.last_term
         if continues_here:
             self._journal.forget_before(snapshot.last_index)
         else:

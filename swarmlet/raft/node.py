@@ -91,7 +91,7 @@ class RaftNode:
         self._held: list[tuple[str, pb.RaftMessage]] = []
         self._proposals: deque[tuple[bytes, ProposalCallback]] = deque()
         self._loop = asyncio.get_running_loop()
-        self._ended: asyncio.Future[None] | None = None
+        self._end: asyncio.Future[None] | None = None
         self._is_due = True
         self._is_scheduled = False
         self._is_syncing = False
@@ -248,8 +248,8 @@ class RaftNode:
         except TimeoutError:
             raise Unavailable("a majority of the managers does not answer") from None
 
-    async def leadership(self, seen: int) -> int:
-        return await self._waiters.leadership(seen)
+    async def leadership(self, change_count: int) -> int:
+        return await self._waiters.leadership(change_count)
 
     async def wait_applied(self, index: int) -> None:
         """Waits until the entry at `index` is applied here.
@@ -349,10 +349,10 @@ class RaftNode:
     async def run(self) -> None:
         """Takes part in the group until cancelled or removed. Raises RaftStopped on a fatal error."""
         self._update_peers()
-        self._ended = self._loop.create_future()
+        self._end = self._loop.create_future()
         self._wake()
         try:
-            await self._ended
+            await self._end
         except Exception as error:
             self._failure = error
             disk_error = error.strerror if isinstance(error, OSError) else None
@@ -381,7 +381,7 @@ class RaftNode:
     def _begin_round(self) -> None:
         """Handles queued events and proposals, replicates, and starts a sync if the journal changed."""
         self._is_scheduled = False
-        if self._is_syncing or self._ended is None or self._ended.done():
+        if self._is_syncing or self._end is None or self._end.done():
             return
         self._is_due = False
         try:
@@ -432,7 +432,7 @@ class RaftNode:
         """Completes the round after a sync: sends held messages, commits and applies. Stops on `error`."""
         self._is_syncing = False
         self._sync_watch.sync_ends()
-        if self._ended is None or self._ended.done():
+        if self._end is None or self._end.done():
             return
         if error is not None:
             self._fail(error)
@@ -452,9 +452,9 @@ class RaftNode:
         self._contact.leader_is(leader_id, self.core.now())
         self._waiters.round_done((self.is_leader, leader_id, self.core.term), self._not_leader)
         self._snapshot_manager.start_due_work()
-        assert self._ended is not None
+        assert self._end is not None
         if self.core.was_removed:
-            self._ended.set_result(None)
+            self._end.set_result(None)
         elif self._is_due or self.core.has_backlog:
             self._wake()
         else:
@@ -462,9 +462,9 @@ class RaftNode:
 
     def _fail(self, error: BaseException) -> None:
         """Ends `run` with this error."""
-        assert self._ended is not None
-        if not self._ended.done():
-            self._ended.set_exception(error)
+        assert self._end is not None
+        if not self._end.done():
+            self._end.set_exception(error)
 
     def _set_alarm(self, seconds_min: float = 0.0) -> None:
         """Sets the timer for the next round. An earlier timer is kept: it sets the next one."""
@@ -566,8 +566,8 @@ class RaftNode:
 
     async def _shut_down(self) -> None:
         self._is_stopped = True
-        if self._ended is not None and not self._ended.done():
-            self._ended.cancel()
+        if self._end is not None and not self._end.done():
+            self._end.cancel()
         if self._alarm is not None:
             self._alarm.cancel()
         self._sync_watch.stop()

@@ -63,7 +63,7 @@ class SnapshotManager:
     _lock: threading.Lock = field(init=False, default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
-        self._kept = self.files.snapshot.last_index if self.files.snapshot is not None else 0
+        self._stored_index = self.files.snapshot.last_index if self.files.snapshot is not None else 0
         source = self.files.snapshot_file.open()
         self._kept_bytes = source.size if source is not None else 0
 
@@ -123,9 +123,9 @@ class SnapshotManager:
         Runs in a thread. This manager's own snapshot and the leader's may be ready together.
         """
         with self._lock:
-            if last_index > self._kept:
+            if last_index > self._stored_index:
                 self.files.snapshot_file.keep(writer)
-                self._kept = last_index
+                self._stored_index = last_index
             else:
                 writer.discard()
 

@@ -296,8 +296,8 @@ class EngineState(SyncObj):  # type: ignore[misc]
     @property
     def peers(self) -> Mapping[str, str]:
         """The managers that this one keeps connections to, and their addresses."""
-        known = {**self._learners, **self.members, **self._contacts}
-        return {node_id: address for node_id, address in known.items() if node_id != self.node_id}
+        addresses_by_id = {**self._learners, **self.members, **self._contacts}
+        return {node_id: address for node_id, address in addresses_by_id.items() if node_id != self.node_id}
 
     @property
     def leads(self) -> bool:
@@ -386,10 +386,11 @@ class EngineState(SyncObj):  # type: ignore[misc]
     def _quorum(self) -> int:
         return len(self.members) // 2 + 1
 
-    def _majority_value(self, of_others: Mapping[str, float], own: float, unknown: float) -> float:
+    def _majority_value(self, of_others: Mapping[str, float], local_value: float, unknown: float) -> float:
         """The largest value that a majority of the members has reached; `unknown` for those without one."""
         values = [
-            own if member == self.node_id else of_others.get(member, unknown) for member in self.members
+            local_value if member == self.node_id else of_others.get(member, unknown)
+            for member in self.members
         ]
         values.sort(reverse=True)
         return values[len(values) // 2]

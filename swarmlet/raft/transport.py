@@ -212,11 +212,11 @@ class PeerStreams:
 
     def accept(self, peer: str) -> asyncio.Protocol:
         """The protocol of a new connection from an authorised peer; closes that peer's former one."""
-        former = self._current.get(peer)
-        if former is not None:
+        previous_stream = self._current.get(peer)
+        if previous_stream is not None:
             # What that connection has not delivered yet is outdated.
-            former.abort()
-        stream = self._current[peer] = _Stream(peer, self._on_message, self._ended)
+            previous_stream.abort()
+        stream = self._current[peer] = _Stream(peer, self._on_message, self._on_end)
         return stream
 
     def host_of(self, peer: str) -> str:
@@ -235,7 +235,7 @@ class PeerStreams:
         for stream in list(self._current.values()):
             stream.abort()
 
-    def _ended(self, stream: _Stream) -> None:
+    def _on_end(self, stream: _Stream) -> None:
         """Forgets a closed stream, unless a newer one has replaced it."""
         if self._current.get(stream.peer) is stream:
             del self._current[stream.peer]
@@ -244,10 +244,10 @@ class PeerStreams:
 class _Stream(Connection):
     """An incoming connection, whose frames are decoded and passed to `on_message`."""
 
-    def __init__(self, peer: str, on_message: OnMessage, ended: Callable[[_Stream], None]) -> None:
+    def __init__(self, peer: str, on_message: OnMessage, on_end: Callable[[_Stream], None]) -> None:
         self.peer = peer
         self._on_message = on_message
-        self._ended = ended
+        self._on_end = on_end
         self._is_waiting = False
         self._frames = Frames()
 
@@ -282,4 +282,4 @@ class _Stream(Connection):
             self._transport.resume_reading()
 
     def connection_lost(self, _error: Exception | None) -> None:
-        self._ended(self)
+        self._on_end(self)

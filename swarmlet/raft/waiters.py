@@ -29,9 +29,9 @@ class Waiters:
         """Whether a caller waits for something in a round other than a change of the leadership."""
         return bool(self._for_round)
 
-    async def leadership(self, seen: int) -> int:
-        """Waits until the count of leadership changes is above `seen`, and returns the count."""
-        while self._changes <= seen:
+    async def leadership(self, change_count: int) -> int:
+        """Waits until the count of leadership changes is above `change_count`, and returns the count."""
+        while self._changes <= change_count:
             waiter = _new_future()
             self._for_change[waiter] = None
             try:

@@ -344,14 +344,14 @@ class Journal:
         remove_leftovers(self._path)
         if self.unfinished_bytes:
             # The watermark may be behind, so that these were acknowledged all the same.
-            kept = self._path.with_name(f"{self._path.name}.removed-{time.time_ns()}")
-            replace_file(kept, [_pread_all(self._fd, self.unfinished_bytes, self._end).rstrip(b"\0")])
+            saved_path = self._path.with_name(f"{self._path.name}.removed-{time.time_ns()}")
+            replace_file(saved_path, [_pread_all(self._fd, self.unfinished_bytes, self._end).rstrip(b"\0")])
             log.warning(
                 "removed an unfinished write",
                 path=str(self._path),
                 offset=self._end,
                 last_entry=self._last_index,
-                saved_to=str(kept),
+                saved_to=str(saved_path),
             )
             os.ftruncate(self._fd, self._end)
             self._file_bytes = self._end
@@ -383,8 +383,8 @@ class Journal:
         starts = range(0, len(sealed), _SEALED_PIECE_BYTES)
         try:
             for number, start in enumerate(starts):
-                place = _PLACE.pack(self._sequence, number, number == len(starts) - 1)
-                pieces.append(self._seal.open(sealed[start : start + _SEALED_PIECE_BYTES], place))
+                piece_label = _PLACE.pack(self._sequence, number, number == len(starts) - 1)
+                pieces.append(self._seal.open(sealed[start : start + _SEALED_PIECE_BYTES], piece_label))
         except SealBroken as error:
             raise JournalCorrupt(
                 f"{self._path}: the frame at offset {position} cannot be opened: {error.message}", position

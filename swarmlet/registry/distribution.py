@@ -98,9 +98,9 @@ class Credentials:
     @classmethod
     def from_header(cls, auth: bytes) -> Credentials:
         """Parses the value of X-Registry-Auth, which may be empty."""
-        given = decode_stored(auth)
+        values = decode_stored(auth)
         keys = ("username", "password", "identitytoken", "registrytoken")
-        return cls(*(str(given.get(key) or "") for key in keys))
+        return cls(*(str(values.get(key) or "") for key in keys))
 
     def basic(self) -> str:
         """Returns the Authorization header for Basic authentication; empty without a username."""
@@ -147,9 +147,13 @@ def look_up(
 
 
 def _request_endpoint(
-    endpoint: Endpoint, reference: ImageReference, credentials: Credentials, deadline: float, known: str
+    endpoint: Endpoint,
+    reference: ImageReference,
+    credentials: Credentials,
+    deadline: float,
+    known_digest: str,
 ) -> Image:
-    """Looks the image up at one registry endpoint or mirror. `known` is the known digest, if any."""
+    """Looks the image up at one registry endpoint or mirror. `known_digest` is the known digest, if any."""
     name = reference.host
     if endpoint.is_mirror:
         name = f"the mirror {endpoint.url}"
@@ -159,7 +163,11 @@ def _request_endpoint(
     try:
         with _session_with(_EndpointAdapter(endpoint)) as session:
             registry = _Registry(session, endpoint, name, reference, credentials, deadline)
-            return Image(known, ()) if known and registry.digest() == known else registry.image()
+            return (
+                Image(known_digest, ())
+                if known_digest and registry.digest() == known_digest
+                else registry.image()
+            )
     except requests.ConnectionError as error:
         raise RegistryUnreachable(f"cannot connect to {name}: {innermost(error)}") from error
     except (requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError):
@@ -223,7 +231,9 @@ class _LoginAdapter(HTTPAdapter):
         if url.hostname == urlsplit(self._registry.url).hostname:
             allowed = [self._registry]
         else:
-            allowed = [found for found in endpoints(host) if found.url == f"{url.scheme}://{host}"]
+            allowed = [
+                candidate for candidate in endpoints(host) if candidate.url == f"{url.scheme}://{host}"
+            ]
         reason = "it uses plain HTTP"
         for endpoint in allowed:
             try:
@@ -291,11 +301,11 @@ class _Registry:
                 platforms = [_parse_json_object(self._read(f"blobs/{manifest['config'].get('digest')}"))]
         else:
             raise RegistryError(f"{self._reference} has a manifest of an old kind that engines do not run")
-        found = (_platform(entry) for entry in platforms if isinstance(entry, dict))
-        known = tuple(dict.fromkeys(p for p in found if "unknown" not in p and any(p)))
+        listed_platforms = (_platform(entry) for entry in platforms if isinstance(entry, dict))
+        valid_platforms = tuple(dict.fromkeys(p for p in listed_platforms if "unknown" not in p and any(p)))
         kind = "index" if "manifests" in manifest else "manifest"
         media_type = manifest.get("mediaType") or f"application/vnd.oci.image.{kind}.v1+json"
-        return Image(digest, known, str(media_type), len(document))
+        return Image(digest, valid_platforms, str(media_type), len(document))
 
     def _read(self, path: str) -> bytes:
         """Returns the body of a GET for a path in the image's repository."""
@@ -342,22 +352,22 @@ class _Registry:
 
     def _authorization_for(self, refusal: requests.Response) -> str:
         """Returns the Authorization header that satisfies its challenge; empty if there is none to give."""
-        given = self._credentials
+        credentials = self._credentials
         challenges = _challenges(refusal.headers.get("WWW-Authenticate", ""))
-        if given.registry_token and "bearer" in challenges:
-            if not _TOKEN.fullmatch(given.registry_token):
+        if credentials.registry_token and "bearer" in challenges:
+            if not _TOKEN.fullmatch(credentials.registry_token):
                 raise RegistryError(f"the token for {self._name} has characters that no token has")
-            return f"Bearer {given.registry_token}"
+            return f"Bearer {credentials.registry_token}"
         requested = challenges.get("bearer", {})
         realm = requested.pop("realm", "")
         # A token service may use plain HTTP only if the registry does.
         schemes = ("https://", "http://") if self._endpoint.url.startswith("http://") else ("https://",)
         if not realm.startswith(schemes):
             if "basic" in challenges:
-                return given.basic()
+                return credentials.basic()
             raise RegistryError(f"{self._name} asks for credentials in a way that is not known")
         requested = {"scope": f"repository:{self._reference.path}:pull", **requested}
-        has_login = given.username or given.identity_token
+        has_login = credentials.username or credentials.identity_token
         if not (has_login and any(address.is_loopback for address in self._endpoint.addresses)):
             return self._request_token(realm, requested)
         with _session_with(_LoginAdapter(self._endpoint, self._name)) as session:
@@ -365,20 +375,20 @@ class _Registry:
 
     def _request_token(self, realm: str, requested: Mapping[str, str]) -> str:
         """Returns an Authorization header with a token from the token service at the URL `realm`."""
-        given = self._credentials
-        if given.identity_token:
+        credentials = self._credentials
+        if credentials.identity_token:
             form = {
                 "grant_type": "refresh_token",
                 "client_id": "swarmlet",
-                "refresh_token": given.identity_token,
+                "refresh_token": credentials.identity_token,
             }
             response = self._send_request("POST", realm, data={**requested, **form})
         else:
-            response = self._send_request("GET", realm, given.basic(), params=requested)
-        if response.status_code in (401, 403) and not (given.username or given.identity_token):
+            response = self._send_request("GET", realm, credentials.basic(), params=requested)
+        if response.status_code in (401, 403) and not (credentials.username or credentials.identity_token):
             raise RegistryDenied(f"{self._name} denies access to {self._reference} without credentials")
         # OAuth refuses a token that has expired with 400.
-        if response.status_code in (401, 403) or (response.status_code == 400 and given.identity_token):
+        if response.status_code in (401, 403) or (response.status_code == 400 and credentials.identity_token):
             raise RegistryDenied(f"{self._name} does not accept the credentials")
         if response.status_code != 200:
             raise RegistryError(
@@ -397,13 +407,13 @@ class _Registry:
                 request.headers["Authorization"] = authorization
             return request
 
-        left = self._seconds_left()
+        remaining_seconds = self._seconds_left()
         response = self._session.request(
             method,
             url,
             # A function, as without one the library takes credentials from ~/.netrc.
             auth=authorize,
-            timeout=(min(CONNECT_TIMEOUT_SECONDS, left), left),
+            timeout=(min(CONNECT_TIMEOUT_SECONDS, remaining_seconds), remaining_seconds),
             stream=True,
             proxies=_proxies(url),
             # Passed with each request, as REQUESTS_CA_BUNDLE would replace the session's.
@@ -428,10 +438,10 @@ class _Registry:
         return body
 
     def _seconds_left(self) -> float:
-        left = self._deadline - time.monotonic()
-        if left <= 0:
+        remaining_seconds = self._deadline - time.monotonic()
+        if remaining_seconds <= 0:
             raise RegistryUnreachable(f"{self._name} does not answer in time")
-        return left
+        return remaining_seconds
 
 
 def _proxies(url: str) -> dict[str, str] | None:
@@ -453,14 +463,14 @@ def _proxies(url: str) -> dict[str, str] | None:
 
 def _challenges(header: str) -> dict[str, dict[str, str]]:
     """The parameters of each scheme in a WWW-Authenticate, which may offer several."""
-    found: dict[str, dict[str, str]] = {}
+    parameters_by_scheme: dict[str, dict[str, str]] = {}
     parameters: dict[str, str] = {}
     for word, quoted, plain in _CHALLENGE_WORD.findall(header):
         if quoted or plain:
             parameters[word.lower()] = quoted or plain
         else:
-            parameters = found.setdefault(word.lower(), {})
-    return found
+            parameters = parameters_by_scheme.setdefault(word.lower(), {})
+    return parameters_by_scheme
 
 
 def _parse_json_object(document: bytes) -> dict[str, Any]:

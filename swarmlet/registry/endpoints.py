@@ -66,10 +66,10 @@ class Endpoint:
 def addresses_of(name: str) -> list[Address]:
     """Resolves a hostname to its IP addresses; empty if that fails."""
     try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        candidates = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return []
-    return [ipaddress.ip_address(str(address[0]).partition("%")[0]) for *_, address in found]
+    return [ipaddress.ip_address(str(address[0]).partition("%")[0]) for *_, address in candidates]
 
 
 def endpoints(
@@ -89,11 +89,11 @@ def endpoints(
         if name in insecure:
             return [Endpoint(url, verify=False, is_mirror=is_mirror)]
         folder = directory / "certs.d" / name
-        own = ((path, path.with_suffix(".key")) for path in sorted(folder.glob("*.cert")))
+        key_pairs = ((path, path.with_suffix(".key")) for path in sorted(folder.glob("*.cert")))
         verified = Endpoint(
             url,
             authorities=tuple(sorted(folder.glob("*.crt"))),
-            certificates=tuple((path, key) for path, key in own if key.exists()),
+            certificates=tuple((path, key) for path, key in key_pairs if key.exists()),
             is_mirror=is_mirror,
         )
         addresses = _addresses_at(name, resolve)
@@ -106,10 +106,14 @@ def endpoints(
     if host == HUB:
         mirrors = (mirror.rstrip("/") for mirror in settings.values("registry-mirrors", "registry-mirror"))
         urls = [mirror for mirror in dict.fromkeys(mirrors) if "://" in mirror]
-        known = [endpoint for url in urls for endpoint in endpoints_at(url, is_mirror=True)]
-        return [*known, Endpoint(f"https://{_HUB_HOST}")]
-    found = endpoints_at(f"https://{host}")
-    return found if found[-1].verify else [*found, Endpoint(f"http://{host}", addresses=found[-1].addresses)]
+        mirror_endpoints = [endpoint for url in urls for endpoint in endpoints_at(url, is_mirror=True)]
+        return [*mirror_endpoints, Endpoint(f"https://{_HUB_HOST}")]
+    tls_endpoints = endpoints_at(f"https://{host}")
+    return (
+        tls_endpoints
+        if tls_endpoints[-1].verify
+        else [*tls_endpoints, Endpoint(f"http://{host}", addresses=tls_endpoints[-1].addresses)]
+    )
 
 
 def _addresses_at(host: str, resolve: Callable[[str], Iterable[Address]]) -> tuple[Address, ...]:

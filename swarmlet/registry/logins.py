@@ -30,8 +30,8 @@ def login_for(image: str) -> bytes:
     path = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker", "config.json")
     source = f"the variable {_ENVIRONMENT}"
     try:
-        if found := _resolve(os.environ.get(_ENVIRONMENT) or "{}", registry):
-            return found
+        if login := _resolve(os.environ.get(_ENVIRONMENT) or "{}", registry):
+            return login
         source = str(path)
         return _resolve(path.read_text(encoding="utf-8-sig"), registry)
     except FileNotFoundError:

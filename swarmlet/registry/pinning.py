@@ -133,13 +133,15 @@ def _pin(image: str, auth: bytes, unreachable: dict[str, str]) -> PinnedImage:
     if reference.host in unreachable:
         return PinnedImage(name, reason=unreachable[reference.host], is_unreachable=True)
     try:
-        found = look_up(reference, Credentials.from_header(auth))
+        manifest = look_up(reference, Credentials.from_header(auth))
     except RegistryUnreachable as error:
         unreachable[reference.host] = str(error)
         return PinnedImage(name, reason=str(error), is_unreachable=True)
     except RegistryError as error:
         return PinnedImage(name, reason=str(error), is_denied=isinstance(error, RegistryDenied))
-    return PinnedImage(name if reference.digest else f"{name}@{found.digest}", placeable(found.platforms))
+    return PinnedImage(
+        name if reference.digest else f"{name}@{manifest.digest}", placeable(manifest.platforms)
+    )
 
 
 def placeable(platforms: Iterable[tuple[str, str]]) -> tuple[pb.Platform, ...]:
@@ -151,16 +153,16 @@ def placeable(platforms: Iterable[tuple[str, str]]) -> tuple[pb.Platform, ...]:
     )
 
 
-def outdated_error(found: PinnedImage, current: pb.Service | None) -> str:
+def outdated_error(pinned_image: PinnedImage, current: pb.Service | None) -> str:
     """The error for a service that has a digest of the tag whose lookup was denied; otherwise empty.
 
     Unlike an outage, a denial lasts: the service would never get what was pushed since.
     """
-    if current is None or not found.is_denied:
+    if current is None or not pinned_image.is_denied:
         return ""
-    if not current.spec.task_template.container_spec.image.startswith(f"{found.name}@"):
+    if not current.spec.task_template.container_spec.image.startswith(f"{pinned_image.name}@"):
         return ""
-    return f"service {current.spec.name} would stay on its old image: {found.reason}; {LOGIN_ADVICE}"
+    return f"service {current.spec.name} would stay on its old image: {pinned_image.reason}; {LOGIN_ADVICE}"
 
 
 def warnings_of(images: Iterable[PinnedImage]) -> list[str]:

@@ -71,16 +71,16 @@ def _check(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
     try:
         for login in _candidates(name, logins):
             try:
-                found = look_up(
+                manifest = look_up(
                     ImageReference.parse(name), Credentials.from_header(login), known_digest=known_digest
                 )
             except RegistryDenied as error:
                 denial = str(error)
                 denied.append(login)
                 continue
-            image = PinnedImage(f"{name}@{found.digest}", placeable(found.platforms))
-            new = None if found.digest == known_digest else image
-            return TagCheck(found.digest, new, login, denied_logins=tuple(denied))
+            image = PinnedImage(f"{name}@{manifest.digest}", placeable(manifest.platforms))
+            new = None if manifest.digest == known_digest else image
+            return TagCheck(manifest.digest, new, login, denied_logins=tuple(denied))
     except RateLimited as error:
         return TagCheck(error=str(error), is_rate_limited=True, retry_seconds=error.retry_seconds)
     except (RegistryError, SwarmletError) as error:
@@ -93,7 +93,7 @@ def _check(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
 
 def _candidates(name: str, logins: Sequence[bytes]) -> Iterator[bytes]:
     """Yields the logins to try: the services', then this host's, which is looked up only if needed."""
-    own = [*dict.fromkeys(filter(None, logins))][:LOGINS_MAX] or [b""]
-    yield from own
-    if (host_login := login_for(name)) and host_login not in own:
+    service_logins = [*dict.fromkeys(filter(None, logins))][:LOGINS_MAX] or [b""]
+    yield from service_logins
+    if (host_login := login_for(name)) and host_login not in service_logins:
         yield host_login

@@ -254,7 +254,7 @@ def _read_messages(messages: IO[bytes]) -> tuple[str, str]:
             skipped = skipped or foreign[1]
             continue
         line = line[:_MESSAGE_BYTES_MAX]
-        reasons = (found.expand(text) for pattern, text in _REFUSALS if (found := re.match(pattern, line)))
+        reasons = (match.expand(text) for pattern, text in _REFUSALS if (match := re.match(pattern, line)))
         return next(reasons, line), skipped
     return "", skipped
 

@@ -168,11 +168,11 @@ class Controller:
         await state.ended.wait()
         await self._raise_for_end()
 
-    async def _health_error(self, advice: str = "") -> str:
+    async def _health_error(self, hint: str = "") -> str:
         """Returns the error of an unhealthy task, with the output of its last failed check."""
         output = _one_line(await self._health_output())
         is_inherited = not self._task.spec.container_spec.healthcheck.test
-        reason = " ".join(filter(None, (output, advice, _INHERITED_CHECK if is_inherited else "")))
+        reason = " ".join(filter(None, (output, hint, _INHERITED_CHECK if is_inherited else "")))
         return f"{UNHEALTHY}: {reason}" if reason else UNHEALTHY
 
 

@@ -65,15 +65,15 @@ class EarlyCheck:
         return False
 
 
-def with_early_checks(own: pb.HealthConfig, image: pb.HealthConfig) -> pb.HealthConfig:
+def with_early_checks(task_settings: pb.HealthConfig, image: pb.HealthConfig) -> pb.HealthConfig:
     """Returns the task's settings with a start period, if they need one. Unset values are the image's."""
-    test = own.test or image.test
-    interval_ns = own.interval_ns or image.interval_ns or DEFAULT_INTERVAL_NS
-    start_interval_ns = own.start_interval_ns or image.start_interval_ns or START_INTERVAL_NS
-    has_start_period = own.start_period_ns or image.start_period_ns
+    test = task_settings.test or image.test
+    interval_ns = task_settings.interval_ns or image.interval_ns or DEFAULT_INTERVAL_NS
+    start_interval_ns = task_settings.start_interval_ns or image.start_interval_ns or START_INTERVAL_NS
+    has_start_period = task_settings.start_period_ns or image.start_period_ns
     if not test or test[0] == "NONE" or has_start_period or interval_ns <= start_interval_ns:
-        return own
-    early = deepcopy(own)
+        return task_settings
+    early = deepcopy(task_settings)
     early.start_period_ns = interval_ns
     early.start_interval_ns = start_interval_ns
     return early

@@ -14,10 +14,10 @@ def engine_url(url: str | None = None) -> str:
 
     Completes the short forms that Docker accepts, such as `127.0.0.1:2375` and `unix:/run/docker.sock`.
     """
-    found = url or os.environ.get("DOCKER_HOST") or DEFAULT_URL
-    if "://" in found:
-        return found
-    return f"unix://{found.removeprefix('unix:')}" if found.startswith("unix:") else f"tcp://{found}"
+    address = url or os.environ.get("DOCKER_HOST") or DEFAULT_URL
+    if "://" in address:
+        return address
+    return f"unix://{address.removeprefix('unix:')}" if address.startswith("unix:") else f"tcp://{address}"
 
 
 def socket_path(url: str) -> Path | None:

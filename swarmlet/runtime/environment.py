@@ -65,4 +65,7 @@ def _generic_variables(task: pb.Task) -> dict[str, str]:
             values.setdefault(resource.named.kind, []).append(resource.named.value)
         else:
             values.setdefault(resource.discrete.kind, []).append(str(resource.discrete.value))
-    return {f"DOCKER_RESOURCE_{kind.upper()}": ",".join(found) for kind, found in sorted(values.items())}
+    return {
+        f"DOCKER_RESOURCE_{kind.upper()}": ",".join(kind_values)
+        for kind, kind_values in sorted(values.items())
+    }

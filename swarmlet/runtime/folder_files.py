@@ -76,14 +76,17 @@ class Folder:
             report.unrecorded.extend(path[-200:] for path in record.unrecorded[:CONFLICTS_MAX])
             report.kept.extend(path[-200:] for path in record.kept[:KEPT_NAMES_MAX])
             report.conflict_count, report.kept_count = record.conflict_count, record.kept_count
-            own = {version[_FINGERPRINT] for version in (*record.laid, *record.pending)}
-            keys, mount_points = {known[_KEY] for known in own}, set(record.mount_points)
-            for parent, entry, path, found in _files(root):
-                if path_key(path) in mount_points and not found.st_size:
+            project_fingerprints = {version[_FINGERPRINT] for version in (*record.laid, *record.pending)}
+            keys, mount_points = (
+                {project_fingerprint[_KEY] for project_fingerprint in project_fingerprints},
+                set(record.mount_points),
+            )
+            for parent, entry, path, file_status in _files(root):
+                if path_key(path) in mount_points and not file_status.st_size:
                     continue
-                is_verified = found.st_ctime_ns < self._verified_ns.get(inode, 0)
+                is_verified = file_status.st_ctime_ns < self._verified_ns.get(inode, 0)
                 if path_key(path) not in keys or not (
-                    is_verified or _fingerprint(parent, entry, path) in own
+                    is_verified or _fingerprint(parent, entry, path) in project_fingerprints
                 ):
                     return report
             report.is_written, self._verified_ns = False, {inode: began_ns - _CLOCK_TICK_NS}
@@ -130,8 +133,8 @@ class Folder:
     def adopt_file(self, source: Path, name: str) -> None:
         """Puts a task's version in place of the project's file, unless tasks have changed that too."""
         with self._lock, _open_dir(self._directory) as root, self._staged() as staging:
-            own = {version[_FINGERPRINT] for version in _read_record(root).laid}
-            if _fingerprint(root, name, f"/{name}") in own:
+            project_fingerprints = {version[_FINGERPRINT] for version in _read_record(root).laid}
+            if _fingerprint(root, name, f"/{name}") in project_fingerprints:
                 _run("cp", "--archive", source, staging / "saved")
                 _replace_mounted(staging / "saved", root, name)
 
@@ -146,8 +149,8 @@ class Folder:
                 with _open_dir(source, *below.parts) as origin:
                     if below.parts:
                         _take_owner(origin, root, engine_uid=source.parent.stat().st_uid)
-                    own = {version[_FINGERPRINT] for version in _read_record(root).laid}
-                    return _move_entries(origin, root, "", own)
+                    project_fingerprints = {version[_FINGERPRINT] for version in _read_record(root).laid}
+                    return _move_entries(origin, root, "", project_fingerprints)
             except (FileNotFoundError, NotADirectoryError):
                 return True
 
@@ -156,8 +159,8 @@ class Folder:
         with self._lock, _open_dir(self._directory) as root, suppress(FileNotFoundError, NotADirectoryError):
             with _open_dir(source, *below.parts) as origin:
                 _take_owner(origin, root, engine_uid=source.parent.stat().st_uid)
-                own = {version[_FINGERPRINT] for version in _read_record(root).laid}
-                _move_entries(origin, root, "", own)
+                project_fingerprints = {version[_FINGERPRINT] for version in _read_record(root).laid}
+                _move_entries(origin, root, "", project_fingerprints)
                 _move_rest(origin, root, "")
 
     def make_mount_point(self, below: PurePosixPath) -> None:
@@ -166,8 +169,10 @@ class Folder:
             with suppress(FileExistsError, NotADirectoryError):
                 with _open_dir(self._directory, *below.parts[:depth]) as parent:
                     os.mkdir(name, 0o755, dir_fd=parent)
-                    found = os.fstat(parent)
-                    os.chown(name, found.st_uid, found.st_gid, dir_fd=parent, follow_symlinks=False)
+                    parent_status = os.fstat(parent)
+                    os.chown(
+                        name, parent_status.st_uid, parent_status.st_gid, dir_fd=parent, follow_symlinks=False
+                    )
 
     def is_new(self) -> bool:
         """Whether it has no files, and the owner and mode that the engine gives a volume."""
@@ -237,10 +242,12 @@ class _Overlay:
     ) -> None:
         self._before, self._staging = before, staging
         self._laid = {version[_KEY]: version for version in before.laid}
-        self._own = {version[_FINGERPRINT] for version in (*before.laid, *before.pending)}
-        self._known = {known[_KEY] for known in self._own}
-        self._own |= {version[_FINGERPRINT] for version in before.left}
-        self._removable = self._known if origin.generation == before.generation else set(before.tracked)
+        self._project_fingerprints = {version[_FINGERPRINT] for version in (*before.laid, *before.pending)}
+        self._project_keys = {project_fingerprint[_KEY] for project_fingerprint in self._project_fingerprints}
+        self._project_fingerprints |= {version[_FINGERPRINT] for version in before.left}
+        self._removable = (
+            self._project_keys if origin.generation == before.generation else set(before.tracked)
+        )
         self._present_mount_points = set(map(path_key, mounts))
         self._mount_points = {*self._present_mount_points, *before.mount_points}
         self._project: defaultdict[str, dict[str, _Entry]] = defaultdict(dict)
@@ -295,18 +302,21 @@ class _Overlay:
                 if entry.version != self._laid.get(path_key(path)):
                     os.fchmod(folder, stat.S_IMODE(entry.mode))
             self.record.laid.append(entry.version)
-        present, wanted = set(os.listdir(folder)), self._project.get(f"{path}/", {})
-        for name in sorted(present | wanted.keys()):
-            if name in wanted or path_key(f"{path}/{name}") in self._known:
+        present, project_entries = set(os.listdir(folder)), self._project.get(f"{path}/", {})
+        for name in sorted(present | project_entries.keys()):
+            if name in project_entries or path_key(f"{path}/{name}") in self._project_keys:
                 # A database's latest rows may be in its log alone.
                 has_log = f"{name}-wal" in present or f"{name}-journal" in present
-                self._merge_entry(folder, name, f"{path}/{name}", wanted.get(name), has_log=has_log)
+                self._merge_entry(folder, name, f"{path}/{name}", project_entries.get(name), has_log=has_log)
 
     def _merge_entry(self, parent: int, name: str, path: str, new: _Entry | None, *, has_log: bool) -> None:
         """Creates, updates or removes one entry to match `new`. A task's change stays, as a conflict."""
-        found, last = _fingerprint(parent, name, path), self._laid.get(path_key(path), "")
-        is_own, wants_folder = found in self._own and not has_log, new is not None and stat.S_ISDIR(new.mode)
-        is_folder = found == fingerprint(path)
+        present_fingerprint, last = _fingerprint(parent, name, path), self._laid.get(path_key(path), "")
+        is_own, wants_folder = (
+            present_fingerprint in self._project_fingerprints and not has_log,
+            new is not None and stat.S_ISDIR(new.mode),
+        )
+        is_folder = present_fingerprint == fingerprint(path)
         if is_folder and not wants_folder:
             with _open_dir(name, parent=parent) as folder:
                 self.merge(folder, path)
@@ -314,41 +324,45 @@ class _Overlay:
             if is_own and path_key(path) not in self._mount_points:
                 with suppress(OSError):
                     os.rmdir(name, dir_fd=parent)
-                    found = ""
+                    present_fingerprint = ""
             is_own = False
         elif is_own and not is_folder and (new is None or wants_folder):
             if new is None and path_key(path) in self._present_mount_points:
                 self.record.laid.extend(filter(None, [last]))
                 return
             if new is None and path_key(path) not in self._removable:
-                self._record_kept(path, found)
+                self._record_kept(path, present_fingerprint)
                 return
             os.unlink(name, dir_fd=parent)
-            found = ""
+            present_fingerprint = ""
         if new is None:
             return
-        if wants_folder and not found and self._stays_removed(path, new):
+        if wants_folder and not present_fingerprint and self._stays_removed(path, new):
             return
-        if wants_folder and (is_folder or not found):
+        if wants_folder and (is_folder or not present_fingerprint):
             with suppress(FileExistsError):
                 os.mkdir(name, stat.S_IMODE(new.mode), dir_fd=parent)
             with _open_dir(name, parent=parent) as folder:
-                if not found:
+                if not present_fingerprint:
                     os.fchown(folder, *self._owner_in(parent))
                     os.fchmod(folder, stat.S_IMODE(new.mode))
                 self.merge(folder, path, new)
             return
-        if not wants_folder and found and path_key(path) in self._before.imported:
+        if not wants_folder and present_fingerprint and path_key(path) in self._before.imported:
             # It counts as a task's change of the project's present version.
             self.record.laid.append(new.version)
             return
-        if not wants_folder and new.version in self.changed and (is_own or self._is_removed(found, path)):
+        if (
+            not wants_folder
+            and new.version in self.changed
+            and (is_own or self._is_removed(present_fingerprint, path))
+        ):
             self._install(self._staging / new.version, parent, name)
-        elif wants_folder or (new.version != last and found != new.version[_FINGERPRINT]):
+        elif wants_folder or (new.version != last and present_fingerprint != new.version[_FINGERPRINT]):
             self._record_conflict(path, is_recorded=bool(last))
             self.record.laid.extend(filter(None, [last]))
             return
-        elif found:
+        elif present_fingerprint:
             self._set_owner(parent, name, is_new=False)
         self.record.laid.append(new.version)
 
@@ -369,9 +383,9 @@ class _Overlay:
         self.record.laid.extend(entry.version for entry in entries.values())
         return True
 
-    def _is_removed(self, found: str, path: str) -> bool:
-        """Whether the fingerprint `found` means that the file is absent from the folder."""
-        return not found
+    def _is_removed(self, present_fingerprint: str, path: str) -> bool:
+        """Whether the fingerprint `present_fingerprint` means that the file is absent from the folder."""
+        return not present_fingerprint
 
     def _install(self, staged: Path, parent: int, name: str) -> None:
         """Renames a staged file into the open directory, with the owner of new entries."""
@@ -380,12 +394,12 @@ class _Overlay:
 
     def _owner_in(self, parent: int) -> tuple[int, int]:
         """Returns the owner for a new entry of the open directory."""
-        found = os.fstat(parent)
-        return (found.st_uid, found.st_gid) if self.inherits_owners else self.owner
+        parent_status = os.fstat(parent)
+        return (parent_status.st_uid, parent_status.st_gid) if self.inherits_owners else self.owner
 
-    def _record_kept(self, path: str, found: str) -> None:
+    def _record_kept(self, path: str, present_fingerprint: str) -> None:
         """Records that a file stays in the folder although the project no longer has it."""
-        self.record.left.append(found)
+        self.record.left.append(present_fingerprint)
         self.record.kept_count += 1
         if len(self.record.kept) < KEPT_NAMES_MAX:
             self.record.kept.append(_display_path(path))
@@ -399,8 +413,8 @@ class _Overlay:
 
     def _set_owner(self, parent: int, name: str, *, is_new: bool) -> None:
         """Gives the entry to the project's owner, unless a task has chosen another."""
-        found = os.stat(name, dir_fd=parent, follow_symlinks=False)
-        owner = (found.st_uid, found.st_gid)
+        file_status = os.stat(name, dir_fd=parent, follow_symlinks=False)
+        owner = (file_status.st_uid, file_status.st_gid)
         if owner != self.owner and (is_new or owner == (self._before.uid, self._before.gid)):
             os.chown(name, *self.owner, dir_fd=parent, follow_symlinks=False)
 
@@ -408,9 +422,9 @@ class _Overlay:
 class _FileOverlay(_Overlay):
     """For a folder whose only file is mounted by itself."""
 
-    def _is_removed(self, found: str, path: str) -> bool:
+    def _is_removed(self, present_fingerprint: str, path: str) -> bool:
         """Whether the file is absent or empty. A task cannot remove a mounted file, so it empties it."""
-        return found in ("", fingerprint(path, hashlib.sha256().hexdigest()))
+        return present_fingerprint in ("", fingerprint(path, hashlib.sha256().hexdigest()))
 
     def _install(self, staged: Path, parent: int, name: str) -> None:
         _replace_mounted(staged, parent, name)
@@ -427,7 +441,7 @@ def _replace_mounted(staged: Path, parent: int, name: str) -> None:
     with suppress(FileNotFoundError):
         os.link(name, mounted, src_dir_fd=parent, follow_symlinks=False)
     is_rewritten = mounted.is_file() and not mounted.is_symlink() and not _is_program(mounted)
-    content, wanted = staged.read_bytes(), staged.stat()
+    content, staged_status = staged.read_bytes(), staged.stat()
     _run("sync", staged)
     os.rename(staged, name, dst_dir_fd=parent)
     if is_rewritten:
@@ -435,8 +449,8 @@ def _replace_mounted(staged: Path, parent: int, name: str) -> None:
         with mounted.open("r+b") as file:
             file.write(content)
             file.truncate()
-            os.fchown(file.fileno(), wanted.st_uid, wanted.st_gid)
-            os.fchmod(file.fileno(), stat.S_IMODE(wanted.st_mode))
+            os.fchown(file.fileno(), staged_status.st_uid, staged_status.st_gid)
+            os.fchmod(file.fileno(), stat.S_IMODE(staged_status.st_mode))
             os.fsync(file.fileno())
         os.rename(mounted, name, dst_dir_fd=parent)
 
@@ -454,8 +468,8 @@ def _display_path(path: str) -> str:
 
 def _has_default_owner(folder: int, engine_uid: int) -> bool:
     """Whether the open directory has the owner and mode of a new volume or mount point."""
-    found = os.fstat(folder)
-    return found.st_uid == engine_uid and stat.S_IMODE(found.st_mode) == 0o755
+    folder_status = os.fstat(folder)
+    return folder_status.st_uid == engine_uid and stat.S_IMODE(folder_status.st_mode) == 0o755
 
 
 def _take_owner(origin: int, target: int, *, engine_uid: int) -> None:
@@ -463,26 +477,29 @@ def _take_owner(origin: int, target: int, *, engine_uid: int) -> None:
 
     An empty `origin` may be only a mount point, so it does not displace an owner that was chosen.
     """
-    found = os.fstat(origin)
-    is_offered = found.st_uid != engine_uid and _has_default_owner(target, engine_uid)
+    origin_status = os.fstat(origin)
+    is_offered = origin_status.st_uid != engine_uid and _has_default_owner(target, engine_uid)
     if (os.listdir(origin) or is_offered) and not os.listdir(target):
-        os.fchown(target, found.st_uid, found.st_gid)
-        os.fchmod(target, stat.S_IMODE(found.st_mode))
+        os.fchown(target, origin_status.st_uid, origin_status.st_gid)
+        os.fchmod(target, stat.S_IMODE(origin_status.st_mode))
 
 
-def _move_entries(origin: int, target: int, path: str, own: Collection[str]) -> bool:
+def _move_entries(origin: int, target: int, path: str, project_fingerprints: Collection[str]) -> bool:
     """Moves the entries that `target` lacks, or has only from the project. Returns False on a conflict."""
     is_whole = True
     for name in os.listdir(origin):
         below = f"{path}/{name}"
-        found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
-        if found == moved == fingerprint(below):
+        present_fingerprint, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
+        if present_fingerprint == moved == fingerprint(below):
             with _open_dir(name, parent=origin) as source, _open_dir(name, parent=target) as destination:
-                is_whole &= _move_entries(source, destination, below, own)
-        elif not found or (found in own and fingerprint(below) not in (found, moved)):
+                is_whole &= _move_entries(source, destination, below, project_fingerprints)
+        elif not present_fingerprint or (
+            present_fingerprint in project_fingerprints
+            and fingerprint(below) not in (present_fingerprint, moved)
+        ):
             os.rename(name, name, src_dir_fd=origin, dst_dir_fd=target)
         else:
-            is_whole &= found == moved and len(found) == FINGERPRINT_LENGTH
+            is_whole &= present_fingerprint == moved and len(present_fingerprint) == FINGERPRINT_LENGTH
     return is_whole
 
 
@@ -490,12 +507,12 @@ def _move_rest(origin: int, target: int, path: str) -> None:
     """Empties `origin` after `_move_entries`: deletes duplicates, and moves conflicts under a new name."""
     for name in os.listdir(origin):
         below = f"{path}/{name}"
-        found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
-        if found == moved == fingerprint(below):
+        present_fingerprint, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
+        if present_fingerprint == moved == fingerprint(below):
             with _open_dir(name, parent=origin) as source, _open_dir(name, parent=target) as destination:
                 _move_rest(source, destination, below)
             os.rmdir(name, dir_fd=origin)
-        elif found == moved and len(found) == FINGERPRINT_LENGTH:
+        elif present_fingerprint == moved and len(present_fingerprint) == FINGERPRINT_LENGTH:
             os.unlink(name, dir_fd=origin)
         else:
             other = os.fsencode(name)[:_NAME_BYTES_MAX] + f".conflict-{os.urandom(4).hex()}".encode()
@@ -509,12 +526,12 @@ def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat
             if entry.name == BYTECODE or (entry.name == RECORD and not path):
                 continue
             with suppress(FileNotFoundError):
-                found = entry.stat(follow_symlinks=False)
-                if stat.S_ISDIR(found.st_mode):
+                file_status = entry.stat(follow_symlinks=False)
+                if stat.S_ISDIR(file_status.st_mode):
                     with _open_dir(entry.name, parent=folder) as inner:
                         yield from _files(inner, f"{path}/{entry.name}")
-                elif stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
-                    yield folder, entry.name, f"{path}/{entry.name}", found
+                elif stat.S_ISREG(file_status.st_mode) or stat.S_ISLNK(file_status.st_mode):
+                    yield folder, entry.name, f"{path}/{entry.name}", file_status
 
 
 def _fingerprint(parent: int | None, name: str, path: str) -> str:
@@ -545,8 +562,8 @@ def _regular_file(parent: int | None, name: str, bytes_max: int) -> Iterator[Bin
     """Opens the entry only if it is a file of at most that size: opening a device or pipe has effects."""
     handle = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
     try:
-        found = os.fstat(handle)
-        if stat.S_ISREG(found.st_mode) and found.st_size <= bytes_max:
+        file_status = os.fstat(handle)
+        if stat.S_ISREG(file_status.st_mode) and file_status.st_size <= bytes_max:
             with Path(f"/proc/self/fd/{handle}").open("rb") as file:
                 yield file
         else:

@@ -97,8 +97,10 @@ def container_memory(pid: int, container_id: str) -> GroupMemory | None:
 def nested_ooms(group: Path) -> NestedOoms | None:
     """Returns the counters of the groups below this one; None with control groups v1, which have none."""
     with suppress(OSError, KeyError):
-        nested, own = _Counters(group / "memory.events"), _Counters(group / "memory.events.local")
-        return NestedOoms(nested["oom_kill"] - own["oom_kill"], nested["oom"] - own["oom"])
+        nested, local_counters = _Counters(group / "memory.events"), _Counters(group / "memory.events.local")
+        return NestedOoms(
+            nested["oom_kill"] - local_counters["oom_kill"], nested["oom"] - local_counters["oom"]
+        )
     return None
 
 

@@ -208,10 +208,10 @@ def secret_target(secret: pb.SecretReference) -> PurePosixPath:
 def is_own_directory(path: Path) -> bool:
     """Whether it is a real directory that only this user can change. Anyone may take a name in /dev/shm."""
     try:
-        found = path.lstat()
+        status = path.lstat()
     except OSError:
         return False
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o022
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o022
 
 
 def _claim(path: Path) -> bool:
@@ -228,21 +228,21 @@ def _claim(path: Path) -> bool:
 def memory_directories() -> list[Path]:
     """Directories for files that must never be on a disk, the best first."""
     runtime_directory = os.environ.get("XDG_RUNTIME_DIR")
-    found = [Path("/dev/shm"), *([Path(runtime_directory)] if runtime_directory else [])]
-    needs_another = os.getuid() == 0 and not is_in_memory(found[0])
-    return [*found, Path("/run")] if needs_another else found
+    directories = [Path("/dev/shm"), *([Path(runtime_directory)] if runtime_directory else [])]
+    needs_another = os.getuid() == 0 and not is_in_memory(directories[0])
+    return [*directories, Path("/run")] if needs_another else directories
 
 
 def is_in_memory(path: Path) -> bool:
     """Whether files there are only in memory. In some containers, /dev/shm is an ordinary directory."""
     kind, depth = "", -1
     for mount in _MOUNTS.read_text(errors="replace").splitlines():
-        _, place, found, *_ = mount.split()
+        _, mount_point, file_system, *_ = mount.split()
         # Blanks and backslashes of a path are written as three octal digits.
-        mounted_at = Path(re.sub(r"\\(\d{3})", lambda match: chr(int(match[1], 8)), place))
+        mounted_at = Path(re.sub(r"\\(\d{3})", lambda match: chr(int(match[1], 8)), mount_point))
         # Of several mounts at one path, the last hides the others.
         if path.is_relative_to(mounted_at) and len(mounted_at.parts) >= depth:
-            kind, depth = found, len(mounted_at.parts)
+            kind, depth = file_system, len(mounted_at.parts)
     return kind in ("tmpfs", "ramfs")
 
 
@@ -283,10 +283,10 @@ class _Payloads:
 
     def _spec(self, kind: str, reference: pb.SecretReference | pb.ConfigReference) -> Any:
         """Returns the spec of the referenced secret or config. Raises TaskRejected if the node lacks it."""
-        found = getattr(self._resources, f"{kind}s").get(getattr(reference, f"{kind}_id"))
-        if found is None:
+        payload = getattr(self._resources, f"{kind}s").get(getattr(reference, f"{kind}_id"))
+        if payload is None:
             raise TaskRejected(f"{kind} {getattr(reference, f'{kind}_name')} was not given to this node")
-        return found.spec
+        return payload.spec
 
     def _functions(self, secrets_read: list[str]) -> Functions:
         """Returns the template functions, with `secret`, `config` and `env`. They add to `secrets_read`."""

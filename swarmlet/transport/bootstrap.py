@@ -105,8 +105,8 @@ def tls_ports(cluster_port: int) -> tuple[int, ...]:
 
     Only a manager on the default port has the alternate one, because several may share an address.
     """
-    own = cluster_port + PORT_OFFSET
-    return (own, ALTERNATE_PORT) if cluster_port == DEFAULT_PORT else (own,)
+    main_port = cluster_port + PORT_OFFSET
+    return (main_port, ALTERNATE_PORT) if cluster_port == DEFAULT_PORT else (main_port,)
 
 
 class BootstrapServer:

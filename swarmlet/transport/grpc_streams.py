@@ -57,11 +57,11 @@ class CallStatus:
 
     async def error(self) -> grpc.aio.AioRpcError | None:
         """Returns the call's error, or None for a success. Ask only when the call is done."""
-        found = self._first or await self._current_status()
-        while found.code() is grpc.StatusCode.INTERNAL and found.details() == _FAILED_WRITE:
+        status = self._first or await self._current_status()
+        while status.code() is grpc.StatusCode.INTERNAL and status.details() == _FAILED_WRITE:
             await asyncio.sleep(0)
-            found = await self._current_status()
-        return None if found.code() is grpc.StatusCode.OK else found
+            status = await self._current_status()
+        return None if status.code() is grpc.StatusCode.OK else status
 
     def _capture_status(self, _call: object) -> None:
         # Read synchronously: the status is already there, and a failed write may soon overwrite it.

@@ -74,8 +74,8 @@ async def connected(host: str, port: int, *, seconds_max: float) -> socket.socke
     Raises the OSError of the first one: the resolver puts those last that this machine cannot reach at all.
     """
     refusals: list[OSError] = []
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    for family, kind, protocol, _, address in found:
+    candidates = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    for family, kind, protocol, _, address in candidates:
         try:
             return await _connect(socket.socket(family, kind, protocol), address, seconds_max)
         except TimeoutError:
@@ -120,17 +120,19 @@ class Acceptor:
     async def start(self, host: str, port: int) -> int:
         """Listens on one more port, and returns it (useful when 0 was requested). Raises OSError."""
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        candidates = await loop.getaddrinfo(
+            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
         opened: list[socket.socket] = []
         with ExitStack() as on_error:
-            for family, kind, protocol, _, address in dict.fromkeys(found):
+            for family, kind, protocol, _, address in dict.fromkeys(candidates):
                 listening = on_error.enter_context(socket.socket(family, kind, protocol))
                 opened.append(listening)
                 listening.setblocking(False)
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
                     # Alone, "::" takes both families, as at gRPC's port.
-                    listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, len(found) > 1)
+                    listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, len(candidates) > 1)
                 listening.bind(address)
                 listening.listen(BACKLOG)
             on_error.pop_all()

@@ -60,8 +60,8 @@ class _Matcher(SequenceMatcher[str]):
             old_end, new_end = min(ahi, alo + window), min(bhi, blo + window)
             self._steps_left -= new_end - blo + sum(1 + self._counts[line] for line in old[alo:old_end])
             if self._steps_left > 0:
-                found = super().find_longest_match(alo, old_end, blo, new_end)
-                if found.size >= _AGREEING_LINES_MIN or (old_end, new_end) == (ahi, bhi):
-                    return found
+                match = super().find_longest_match(alo, old_end, blo, new_end)
+                if match.size >= _AGREEING_LINES_MIN or (old_end, new_end) == (ahi, bhi):
+                    return match
             window *= 4
         return Match(alo, blo, 0)

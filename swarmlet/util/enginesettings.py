@@ -37,8 +37,8 @@ class EngineSettings:
     def values(self, key: str, flag: str) -> list[str]:
         """Returns a list setting: the values of its flag, and those of its key in the file."""
         entries = self._config.get(key)
-        given = [*_flag(self._argv, flag), *(entries if isinstance(entries, list) else ())]
-        return [entry for entry in given if isinstance(entry, str)]
+        all_values = [*_flag(self._argv, flag), *(entries if isinstance(entries, list) else ())]
+        return [entry for entry in all_values if isinstance(entry, str)]
 
     def cgroup_parent(self) -> str | None:
         """Returns the control group for containers: empty for the default, None if no engine was found."""
@@ -48,17 +48,17 @@ class EngineSettings:
 
     def nameservers(self) -> list[str]:
         """The addresses that containers use in place of the host's name servers; usually none."""
-        found = []
+        addresses = []
         for entry in (part for value in self.values("dns", "dns") for part in value.split(",")):
             with suppress(ValueError):
-                found.append(str(ipaddress.ip_address(entry)))
-        return found
+                addresses.append(str(ipaddress.ip_address(entry)))
+        return addresses
 
     def proxies(self) -> dict[str, str]:
         """Returns the engine's proxy settings, under the keys "http", "https" and "no" where set."""
         configured = self._config.get("proxies")
         environment = self._environment()
-        found = {}
+        proxy_settings = {}
         for name in _PROXY_SETTINGS:
             variable = name.replace("-", "_")
             value = (
@@ -68,8 +68,8 @@ class EngineSettings:
                 or environment.get(variable)
             )
             if value:
-                found[name.removesuffix("-proxy")] = str(value)
-        return found
+                proxy_settings[name.removesuffix("-proxy")] = str(value)
+        return proxy_settings
 
     def _environment(self) -> dict[str, str]:
         """Returns the engine's environment, or else its unit's if the process's own cannot be read."""

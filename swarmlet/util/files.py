@@ -137,5 +137,5 @@ class AtomicFile:
 
 def remove_leftovers(path: Path) -> None:
     """Removes the temporary files for `path` that a crash left behind."""
-    for left in path.parent.glob(f"{path.name}.*tmp"):
-        left.unlink(missing_ok=True)
+    for leftover in path.parent.glob(f"{path.name}.*tmp"):
+        leftover.unlink(missing_ok=True)

@@ -35,12 +35,12 @@ class PortSocket(NamedTuple):
 
     def overlaps(self, address: str) -> bool:
         """Whether it may get IPv4 clients of this address. "0.0.0.0" stands for all addresses."""
-        own = self.address
-        if isinstance(own, IPv6Address) and not own.is_unspecified:
-            if own.ipv4_mapped is None:
+        bound_address = self.address
+        if isinstance(bound_address, IPv6Address) and not bound_address.is_unspecified:
+            if bound_address.ipv4_mapped is None:
                 return False
-            own = own.ipv4_mapped
-        return own.is_unspecified or address in ("0.0.0.0", str(own))
+            bound_address = bound_address.ipv4_mapped
+        return bound_address.is_unspecified or address in ("0.0.0.0", str(bound_address))
 
 
 def sockets_at(ports: Collection[tuple[str, int]], tables: Path = OWN_TABLES) -> list[PortSocket]:
@@ -48,15 +48,17 @@ def sockets_at(ports: Collection[tuple[str, int]], tables: Path = OWN_TABLES) ->
 
     The kernel does not list a TCP socket that is only bound.
     """
-    found = []
+    port_sockets = []
     for protocol in {protocol for protocol, _ in ports} & _WAITING_STATES.keys():
         for local, state, inode in (*_rows(tables / protocol), *_rows(tables / f"{protocol}6")):
             address, _, digits = local.partition(":")
             number = int(digits, 16)
             if (protocol, number) in ports:
                 is_listener = state == _WAITING_STATES[protocol]
-                found.append(PortSocket(protocol, number, parse_address(address), int(inode), is_listener))
-    return found
+                port_sockets.append(
+                    PortSocket(protocol, number, parse_address(address), int(inode), is_listener)
+                )
+    return port_sockets
 
 
 def own_inodes() -> set[int]:
@@ -64,8 +66,8 @@ def own_inodes() -> set[int]:
     inodes = set()
     for descriptor in Path("/proc/self/fd").iterdir():
         with suppress(OSError):
-            if found := re.fullmatch(r"socket:\[(\d+)\]", os.fspath(descriptor.readlink())):
-                inodes.add(int(found[1]))
+            if match := re.fullmatch(r"socket:\[(\d+)\]", os.fspath(descriptor.readlink())):
+                inodes.add(int(match[1]))
     return inodes
 
 
@@ -88,12 +90,12 @@ def program_of(listener: PortSocket) -> str:
     except (OSError, subprocess.TimeoutExpired):
         return UNKNOWN_PROGRAM
     line = next((line for line in done.stdout.splitlines() if f" ino:{listener.inode} " in line), "")
-    found = re.search(r'users:\(\("([^"]+)"', line) or re.search(r"cgroup:\S*/([^/\s]+)", line)
-    if found is None:
+    match = re.search(r'users:\(\("([^"]+)"', line) or re.search(r"cgroup:\S*/([^/\s]+)", line)
+    if match is None:
         return UNKNOWN_PROGRAM
-    if found[1] in _ENGINE:
+    if match[1] in _ENGINE:
         return f'the Docker Engine (see "docker ps --filter publish={listener.number}/{listener.protocol}")'
-    return "systemd" if found[1] == "init.scope" else found[1]
+    return "systemd" if match[1] == "init.scope" else match[1]
 
 
 def _rows(table: Path) -> Iterator[tuple[str, str, str]]:

@@ -25,10 +25,10 @@ async def first_of(*coroutines: Coroutine[Any, Any, Any]) -> list[asyncio.Task[A
     """
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
-        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finished_tasks, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
         await cancel(*tasks)
-    return [task for task in tasks if task in ended]
+    return [task for task in tasks if task in finished_tasks]
 
 
 async def run_to_completion(coroutine: Coroutine[Any, Any, T]) -> T:

@@ -100,13 +100,13 @@ class CallDiscovery:
         if not addresses:
             return set()
         owners = {host: service.service_id for service in self._services() for host in _addresses_of(service)}
-        found = {(owners[host], port) for host, port in addresses if host in owners}
-        if len(found.union(self._seen_at)) > CALLS_MAX:
+        calls = {(owners[host], port) for host, port in addresses if host in owners}
+        if len(calls.union(self._seen_at)) > CALLS_MAX:
             existing = set(owners.values())
             self._seen_at = {call: at for call, at in self._seen_at.items() if call[0] in existing}
-        found -= set(sorted(found.difference(self._seen_at))[CALLS_MAX - len(self._seen_at) :])
-        self._seen_at |= dict.fromkeys(found, now)
-        return found
+        calls -= set(sorted(calls.difference(self._seen_at))[CALLS_MAX - len(self._seen_at) :])
+        self._seen_at |= dict.fromkeys(calls, now)
+        return calls
 
 
 def _addresses_of(service: pb.ServiceEndpoints) -> Iterator[str]:

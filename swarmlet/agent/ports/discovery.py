@@ -42,18 +42,18 @@ class PortDiscovery:
     def scan(self, now: float) -> None:
         """Reads where the task listens."""
         self._scan_at = now + min((now - self._began_at) / 10, SCAN_SECONDS_MAX)
-        found = {(entry.port, entry.host) for entry in self._sockets.listeners()}
-        ports = sorted({port for port, _ in found}, key=lambda port: (port not in self.published, port))
+        listeners = {(entry.port, entry.host) for entry in self._sockets.listeners()}
+        ports = sorted({port for port, _ in listeners}, key=lambda port: (port not in self.published, port))
         listening = set(filter(self._sockets.listener, ports[:PORTS_MAX]))
-        local = {port for port, host in found if host.startswith("127.") or host == "::1"} - listening
+        local = {port for port, host in listeners if host.startswith("127.") or host == "::1"} - listening
         on_loopback = {port for port in local if port < EPHEMERAL_PORT_MIN or port in self._expected()}
         self._changes += (listening, on_loopback) != (self.listening, self.on_loopback)
         self.listening = listening
         self.on_loopback = set(sorted(on_loopback)[:PORTS_MAX])
         self.addresses = [
             str(port) if host == "0.0.0.0" else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-            for port, host in sorted(found)
-            if not (host == "::" and (port, "0.0.0.0") in found)
+            for port, host in sorted(listeners)
+            if not (host == "::" and (port, "0.0.0.0") in listeners)
         ][:SHOWN_MAX]
 
     def _expected(self) -> set[int]:

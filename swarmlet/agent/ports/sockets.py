@@ -216,7 +216,9 @@ class TaskSockets:
         def read() -> set[Address]:
             from swarmlet.network.netlink.sockets import waiting_sockets
 
-            peers = {(own.ends.peer, own.ends.peer_port) for own in waiting_sockets() if not own.is_server}
+            peers = {
+                (sock.ends.peer, sock.ends.peer_port) for sock in waiting_sockets() if not sock.is_server
+            }
             return {(str(ip_address(host)), port) for host, port in peers}
 
         with suppress(OSError, NotFound):

@@ -18,19 +18,19 @@ async def mark_closed_udp_ports(
     targets = {port.target_port for port in task.endpoint.spec.ports if port.protocol == pb.PORT_PROTOCOL_UDP}
     if not targets:
         return
-    own = [
+    task_probes = [
         probe
         for probe in probes
         if probe.service_id == task.service_id
         and probe.port.protocol == pb.PORT_PROTOCOL_UDP
         and (probe.answered or probe.is_elsewhere)
     ]
-    if not own:
+    if not task_probes:
         return
     # The task may end meanwhile, or be out of sight.
     with suppress(NotFound, FailedPrecondition, OSError):
         async with open_sockets(task, controller) as sockets:
             closed = set() if sockets is None else targets - await sockets.udp_listeners(targets)
-        for probe in own:
+        for probe in task_probes:
             if probe.port.target_port in closed:
                 probe.answered, probe.refused_by_tasks, probe.error = False, True, "nothing listens"

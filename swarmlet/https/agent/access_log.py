@@ -12,5 +12,5 @@ _SENSITIVE: Final = re.compile(rb"(?i)pass|pwd|secret|token|key|sig|auth|credent
 def redacted(line: bytes) -> bytes:
     """Returns the line without the values of query parameters with names like `password` or `api_key`."""
     return _PARAMETER.sub(
-        lambda found: found[1] + b"=REDACTED" if _SENSITIVE.search(found[1]) else found[0], line
+        lambda match: match[1] + b"=REDACTED" if _SENSITIVE.search(match[1]) else match[0], line
     )

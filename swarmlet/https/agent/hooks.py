@@ -18,7 +18,7 @@ _KNOWN_MAX: Final = 1_000
 class HookRelay:
     def __init__(self, send: Callable[[pb.HookCall], Awaitable[None]]) -> None:
         self._send = send
-        self._known: deque[bytes] = deque(maxlen=_KNOWN_MAX)
+        self._valid_digests: deque[bytes] = deque(maxlen=_KNOWN_MAX)
         """The digests of hooks that have worked. They skip the rate limit, so guesses cannot block them."""
         self._unknown_at: deque[float] = deque(maxlen=UNKNOWN_PER_SECOND_MAX)
 
@@ -28,7 +28,7 @@ class HookRelay:
         `digest` is the SHA-256 of the hook's secret. Without `is_push`, the call only checks that the hook
         exists. Raises NotFound, ResourceExhausted or Unavailable.
         """
-        if digest not in self._known:
+        if digest not in self._valid_digests:
             now = asyncio.get_running_loop().time()
             if len(self._unknown_at) == UNKNOWN_PER_SECOND_MAX and now - self._unknown_at[0] < 1:
                 raise ResourceExhausted("too many calls of unknown hooks: try again later")
@@ -36,13 +36,13 @@ class HookRelay:
         try:
             await self._send(pb.HookCall(digest=digest, is_push=is_push))
         except NotFound:
-            if digest in self._known:
-                self._known.remove(digest)
+            if digest in self._valid_digests:
+                self._valid_digests.remove(digest)
             raise
         except ResourceExhausted:
             raise
         except SwarmletError as error:
             # The reason may have addresses and names, which are not for the public.
             raise Unavailable("the swarm cannot take the call now: try again later") from error
-        if digest not in self._known:
-            self._known.append(digest)
+        if digest not in self._valid_digests:
+            self._valid_digests.append(digest)

@@ -207,8 +207,10 @@ class Routers:
             await self._until(lambda: self._has_credentials)
             await asyncio.sleep(START_SECONDS)
 
-        for ended in await first_of(controller.wait(), self._until(lambda: router.applied > 0), timeout()):
-            ended.result()
+        for finished_task in await first_of(
+            controller.wait(), self._until(lambda: router.applied > 0), timeout()
+        ):
+            finished_task.result()
         if not router.applied:
             raise TaskFailed(
                 "the router has not loaded its configuration: see its logs; the image's entry point must be "
@@ -248,13 +250,13 @@ class Routers:
         If that fails, waits for a leader to send them.
         """
         try:
-            found = await asyncio.to_thread(_read_credentials, router.task, self._table)
+            credentials = await asyncio.to_thread(_read_credentials, router.task, self._table)
         except (OSError, ValueError, LookupError) as error:
             log.warning("the router keeps its routes until there is a leader", reason=type(error).__name__)
             await self._until(lambda: self._has_credentials)
             return
         if not self._has_credentials:
-            self._certificates, self._thumbprint, self._passwords = found
+            self._certificates, self._thumbprint, self._passwords = credentials
             self._has_credentials = True
 
     async def _apply_config(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:

@@ -84,10 +84,10 @@ def route_traffic(metrics: str, table: EndpointTable) -> dict[RouteKey, RouteTra
         for service in table.services
         for route in real_routes(service)
     }
-    found = {name: RouteTraffic() for name in keys}
+    traffic_by_name = {name: RouteTraffic() for name in keys}
     cumulative: defaultdict[str, Counter[float]] = defaultdict(Counter)
     for sample in map(_SAMPLE.match, metrics.splitlines()):
-        if sample is None or (traffic := found.get(sample["name"])) is None:
+        if sample is None or (traffic := traffic_by_name.get(sample["name"])) is None:
             continue
         value = float(sample["value"])
         if sample["part"] == "count":
@@ -100,8 +100,8 @@ def route_traffic(metrics: str, table: EndpointTable) -> dict[RouteKey, RouteTra
             cumulative[sample["name"]][float(sample["bound"])] += int(value)
     for name, buckets in cumulative.items():
         counts = [0, *(buckets[bound] for bound in (*RESPONSE_SECONDS, float("inf")))]
-        found[name].response_seconds.counts = [high - low for low, high in pairwise(counts)]
-    return {keys[name]: traffic for name, traffic in found.items()}
+        traffic_by_name[name].response_seconds.counts = [high - low for low, high in pairwise(counts)]
+    return {keys[name]: traffic for name, traffic in traffic_by_name.items()}
 
 
 def _totals(traffic: RouteTraffic) -> Totals:

@@ -98,9 +98,9 @@ class AcmeSession:
         page = self._orders_url
         while page and len(urls) < LISTED_ORDERS_MAX:
             response = self._post(page)
-            listed = response.json().get("orders") or []
-            urls += listed
-            page = response.links.get("next", {}).get("url", "") if listed else ""
+            page_urls = response.json().get("orders") or []
+            urls += page_urls
+            page = response.links.get("next", {}).get("url", "") if page_urls else ""
         return urls[-LISTED_ORDERS_MAX:]
 
     def new_order(self, name: str, key_pem: bytes) -> str:

@@ -119,8 +119,8 @@ class DnsChallenges:
                 await asyncio.sleep(POLL_SECONDS)
             elif False in answers:
                 address = servers[answers.index(False)].address
-                advice = "some providers take 20 minutes"
-                return f"the zone's server {address} does not have it after {PROPAGATION_SECONDS} s; {advice}"
+                hint = "some providers take 20 minutes"
+                return f"the zone's server {address} does not have it after {PROPAGATION_SECONDS} s; {hint}"
             else:
                 return "no server of the zone answers the leader; to order anyway, use --acme-check off"
 

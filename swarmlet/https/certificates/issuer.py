@@ -151,12 +151,12 @@ class _Issuer:
     def _begin_attempts(self, group: asyncio.TaskGroup) -> float:
         """Starts the attempts that are due, up to ATTEMPTS_MAX per source. Returns when the next is due."""
         now, settings = self._now_seconds(), self._settings()
-        cluster, known = self._store.view.cluster() or pb.Cluster(), self._schedules
+        cluster, previous_schedules = self._store.view.cluster() or pb.Cluster(), self._schedules
         self._schedules, waiting = {}, []
         for certificate in self._store.view.certificates:
             certificate_id = certificate.id
             versions = (certificate.version.index, cluster.version.index, *settings.secret_versions)
-            schedule = self._schedules[certificate_id] = known.get(certificate_id) or _Schedule(
+            schedule = self._schedules[certificate_id] = previous_schedules.get(certificate_id) or _Schedule(
                 now + RENEWAL_INFO_SECONDS[0]
             )
             if schedule.due_for != versions:

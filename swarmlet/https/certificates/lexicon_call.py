@@ -107,29 +107,31 @@ def _servers(zone: str, resolver: dns.resolver.Resolver) -> list[tuple[str, int]
     ]
 
 
-def _provider(name: str, zone: str, given: dict[str, str]) -> Any:
+def _provider(name: str, zone: str, user_options: dict[str, str]) -> Any:
     """Builds the lexicon provider for the zone with the given options. Raises LookupError or ValueError."""
     if not find_providers().get(name):
         raise LookupError("it needs packages that Swarmlet does not install: choose another --acme-dns")
     provider_class, parser = load_provider_module(name).Provider, ArgumentParser(add_help=False)
     provider_class.configure_parser(parser)
-    known = {action.dest: action for action in parser._actions}
-    usage = f"use {', '.join(known).upper()}"
-    options = {option.removeprefix(f"lexicon_{name}_"): value for option, value in given.items()}
-    if not options.keys() <= known.keys():
+    actions_by_name = {action.dest: action for action in parser._actions}
+    usage = f"use {', '.join(actions_by_name).upper()}"
+    options = {option.removeprefix(f"lexicon_{name}_"): value for option, value in user_options.items()}
+    if not options.keys() <= actions_by_name.keys():
         # Not the unknown name: it may be a token that was pasted without one.
         raise LookupError(f"the secret has an unknown option; {usage}")
     config = ConfigResolver()  # type: ignore[no-untyped-call]
     try:
         # The provider "ddns" looks for the zone among its own options.
-        own = {key: _parse_option(action, options.get(key)) for key, action in known.items()} | {
-            "domain": zone
-        }
-        provider = provider_class(config.with_dict({"provider_name": name, "domain": zone, name: own}))
+        provider_options = {
+            key: _parse_option(action, options.get(key)) for key, action in actions_by_name.items()
+        } | {"domain": zone}
+        provider = provider_class(
+            config.with_dict({"provider_name": name, "domain": zone, name: provider_options})
+        )
     except (AttributeError, TypeError, ValueError):
         raise ValueError(f"an option in the secret is missing or malformed; {usage}") from None
     if name == "ddns":
-        provider._run_query = partial(_send_update, own["ddns_server"])
+        provider._run_query = partial(_send_update, provider_options["ddns_server"])
     return provider
 
 

@@ -96,10 +96,10 @@ class CertificateLifecycle:
             needed = [certificate]
             if certificate.spec.name != host and _is_not_renewed(certificate, now, plan):
                 # The wildcard serves until the name has its own certificate.
-                if (own := view.certificates.by_name(host)) is None:
+                if (host_certificate := view.certificates.by_name(host)) is None:
                     yield _create_automatic_certificate(host, source_for(host, settings), certificate.id)
                 else:
-                    needed.append(own)
+                    needed.append(host_certificate)
             for certificate in needed:
                 source = source_for(certificate.spec.name, settings)
                 used.add(certificate.id)

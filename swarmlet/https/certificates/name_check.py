@@ -46,17 +46,21 @@ async def check_name(name: str, thumbprint: str, resolver: str, node_addresses: 
     `resolver` is as in ACMEConfig; `node_addresses` are those of the nodes that are ready.
     """
     try:
-        found = await asyncio.get_running_loop().run_in_executor(_resolving, _resolve, name, resolver)
+        resolved_addresses = await asyncio.get_running_loop().run_in_executor(
+            _resolving, _resolve, name, resolver
+        )
     except (OSError, DNSError, UnicodeError) as error:
         return NameCheck(f"cannot look up {name}: {getattr(error, 'strerror', None) or error}")
-    addresses = sorted(set(found))[:ADDRESSES_MAX]
+    addresses = sorted(set(resolved_addresses))[:ADDRESSES_MAX]
     if not addresses:
         return NameCheck(f"{name} has no address in DNS", lacks_dns=True)
     results = await asyncio.gather(*(_probe(name, address, thumbprint) for address in addresses))
 
-    def having(*wanted: _Result) -> str:
+    def having(*selected_results: _Result) -> str:
         """Lists the addresses whose probe had one of these results."""
-        return ", ".join(a for a, result in zip(addresses, results, strict=True) if result in wanted)
+        return ", ".join(
+            a for a, result in zip(addresses, results, strict=True) if result in selected_results
+        )
 
     if others := having(_Result.OTHER):
         return NameCheck(f"{name} points to {others}, where another server answers", False, addresses)
@@ -67,8 +71,10 @@ async def check_name(name: str, thumbprint: str, resolver: str, node_addresses: 
     if not may_work and _may_be_behind_nat(addresses, node_addresses):
         # A node that advertises the forwarded address cannot be reached there either.
         inside = dict.fromkeys(_LOOPBACK if a in addresses else a for a in node_addresses)
-        own = await asyncio.gather(*(_probe(name, a, thumbprint) for a in list(inside)[:_NODES_PROBED]))
-        may_work = _Result.SWARM in own
+        node_results = await asyncio.gather(
+            *(_probe(name, a, thumbprint) for a in list(inside)[:_NODES_PROBED])
+        )
+        may_work = _Result.SWARM in node_results
     return NameCheck(problem, may_work, addresses)
 
 

@@ -109,10 +109,10 @@ class RouteCertificates(ControlBase):
 
 def _named(view: Tables, name: str) -> pb.Certificate:
     """Returns the certificate with this name. Raises NotFound."""
-    found = view.certificates.by_name(name)
-    if found is None:
+    certificate = view.certificates.by_name(name)
+    if certificate is None:
         raise NotFound(f"certificate {name[:253]} not found")
-    return found
+    return certificate
 
 
 def _served_by(view: Tables, certificate: pb.Certificate) -> list[str]:

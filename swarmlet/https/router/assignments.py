@@ -59,10 +59,10 @@ class RouterSecrets:
         """
         if self._certificates is None:
             view = self._store.view
-            found = filter(None, (certificate_for(view, host) for host in routed_hosts(view)))
+            host_certificates = filter(None, (certificate_for(view, host) for host in routed_hosts(view)))
             self._certificates = {
                 _key_of(certificate.issued): certificate.issued
-                for certificate in found
+                for certificate in host_certificates
                 if certificate.HasField("issued")
             }
         return self._certificates

@@ -37,7 +37,7 @@ _KEYS = (*_TEXTS, "forward-auth", "forward-auth-header", "allow", "header", *_SW
 
 def parse_options(fields: Iterable[str]) -> pb.RouteOptions:
     """Reads fields like `allow=10.0.0.0/8`. Raises InvalidArgument."""
-    options, seen = pb.RouteOptions(), set()
+    options, seen_keys = pb.RouteOptions(), set()
     for field in fields:
         key, equals, value = field.partition("=")
         if key not in _KEYS:
@@ -46,9 +46,9 @@ def parse_options(fields: Iterable[str]) -> pb.RouteOptions:
             raise invalid("option", field, "write true or false")
         if key not in _SWITCHES and not value:
             raise invalid("option", key, "it needs a value")
-        if key in seen and key in (*_TEXTS, "forward-auth"):
+        if key in seen_keys and key in (*_TEXTS, "forward-auth"):
             raise invalid("option", key, "it is given twice")
-        seen.add(key)
+        seen_keys.add(key)
         _set_option(options, key, value)
     return options
 
@@ -77,10 +77,10 @@ def _set_option(options: pb.RouteOptions, key: str, value: str) -> None:
 
 def parse_forward_auth(text: str) -> pb.ForwardAuth:
     """Reads SERVICE:PORT[/PATH]. Raises InvalidArgument."""
-    found = _FORWARD_AUTH.fullmatch(text) if len(text) <= URL_LENGTH_MAX else None
-    if found is None or not 1 <= int(found[2]) <= _PORT_MAX:
+    match = _FORWARD_AUTH.fullmatch(text) if len(text) <= URL_LENGTH_MAX else None
+    if match is None or not 1 <= int(match[2]) <= _PORT_MAX:
         raise invalid("login service", text, "write SERVICE:PORT[/PATH], like auth:9091/api/verify")
-    return pb.ForwardAuth(service=found[1], port=int(found[2]), path=found[3])
+    return pb.ForwardAuth(service=match[1], port=int(match[2]), path=match[3])
 
 
 def forward_auth_text(auth: pb.ForwardAuth) -> str:
@@ -105,32 +105,34 @@ def option_texts(route: pb.Route) -> list[str]:
 
 def canonical_options(route: pb.Route) -> pb.RouteOptions | None:
     """Returns the stored form of the route's options; None if it has none. Raises InvalidArgument."""
-    given, options = route.options, deepcopy(route.options)
-    if given.protocol and given.protocol not in PROTOCOLS:
-        raise invalid("protocol", given.protocol, f"write one of {', '.join(PROTOCOLS)}")
-    options.protocol = PROTOCOLS.get(given.protocol, "")
-    options.allow[:] = canonical_ranges(given.allow)
-    if given.basic_auth and not re.fullmatch(_NAME, given.basic_auth, re.ASCII):
+    requested_options, options = route.options, deepcopy(route.options)
+    if requested_options.protocol and requested_options.protocol not in PROTOCOLS:
+        raise invalid("protocol", requested_options.protocol, f"write one of {', '.join(PROTOCOLS)}")
+    options.protocol = PROTOCOLS.get(requested_options.protocol, "")
+    options.allow[:] = canonical_ranges(requested_options.allow)
+    if requested_options.basic_auth and not re.fullmatch(_NAME, requested_options.basic_auth, re.ASCII):
         # Not quoted: it may be a password.
         raise InvalidArgument("invalid basic-auth: give the name of a secret with lines of htpasswd")
-    if given.HasField("forward_auth"):
-        options.forward_auth.CopyFrom(_canonical_forward_auth(given.forward_auth))
+    if requested_options.HasField("forward_auth"):
+        options.forward_auth.CopyFrom(_canonical_forward_auth(requested_options.forward_auth))
     options.headers.clear()
-    for written, name in zip(given.headers, _header_names(list(given.headers)), strict=True):
-        options.headers[name] = _header_value(name, given.headers[written])
-    if given.strip_path and not route.path.strip("/"):
+    for written, name in zip(
+        requested_options.headers, _header_names(list(requested_options.headers)), strict=True
+    ):
+        options.headers[name] = _header_value(name, requested_options.headers[written])
+    if requested_options.strip_path and not route.path.strip("/"):
         raise invalid("option", "strip-path", "the route has no path")
-    if given.redirect_to:
-        options.redirect_to = _canonical_redirect(given.redirect_to)
+    if requested_options.redirect_to:
+        options.redirect_to = _canonical_redirect(requested_options.redirect_to)
         if route.target_port or options.strip_path or options.sticky or options.protocol:
             reason = "no request reaches a task, so leave out the port, strip-path, sticky and protocol"
-            raise invalid("redirect to", given.redirect_to, reason)
+            raise invalid("redirect to", requested_options.redirect_to, reason)
     return options if options.ByteSize() else None
 
 
 def canonical_ranges(texts: Iterable[str]) -> list[str]:
     """Returns addresses and ranges as sorted, distinct CIDR ranges. Raises InvalidArgument."""
-    found = set()
+    ranges = set()
     for count, text in enumerate(texts):
         if count == RANGES_MAX:
             raise InvalidArgument(f"too many address ranges: at most {RANGES_MAX} can be given")
@@ -142,33 +144,33 @@ def canonical_ranges(texts: Iterable[str]) -> list[str]:
             raise invalid("address range", text, "write an address, or a range like 192.0.2.0/24")
         if int(interface) != int(interface.network.network_address):
             raise invalid("address range", text, f"write {interface.ip} or {interface.network}")
-        found.add(str(interface.network))
-    return sorted(found)
+        ranges.add(str(interface.network))
+    return sorted(ranges)
 
 
-def invalid(what: str, text: str, advice: str) -> InvalidArgument:
+def invalid(what: str, text: str, hint: str) -> InvalidArgument:
     """Builds the error "invalid WHAT 'TEXT': ADVICE", and shortens a long text."""
-    shown = text if len(text) <= _QUOTED_MAX else f"{text[:_QUOTED_MAX]}..."
-    return InvalidArgument(f"invalid {what} {shown!r}: {advice}")
+    quoted_text = text if len(text) <= _QUOTED_MAX else f"{text[:_QUOTED_MAX]}..."
+    return InvalidArgument(f"invalid {what} {quoted_text!r}: {hint}")
 
 
-def _canonical_forward_auth(given: pb.ForwardAuth) -> pb.ForwardAuth:
+def _canonical_forward_auth(requested_auth: pb.ForwardAuth) -> pb.ForwardAuth:
     """Returns a validated copy with capitalized, sorted header names. Raises InvalidArgument."""
-    if not given.service:
+    if not requested_auth.service:
         raise invalid("option", "forward-auth-header", "it needs forward-auth")
-    auth = parse_forward_auth(forward_auth_text(given))
+    auth = parse_forward_auth(forward_auth_text(requested_auth))
     if {".", ".."} & set(auth.path.lower().replace("%2e", ".").partition("?")[0].split("/")):
-        raise invalid("login service", forward_auth_text(given), "its path cannot have . or ..")
-    auth.headers.extend(sorted(_header_names(list(given.headers))))
+        raise invalid("login service", forward_auth_text(requested_auth), "its path cannot have . or ..")
+    auth.headers.extend(sorted(_header_names(list(requested_auth.headers))))
     return auth
 
 
-def _header_names(given: list[str]) -> list[str]:
+def _header_names(requested_names: list[str]) -> list[str]:
     """Returns the header names capitalized. Raises InvalidArgument for invalid, reserved or repeated ones."""
-    if len(given) > HEADERS_MAX:
+    if len(requested_names) > HEADERS_MAX:
         raise InvalidArgument(f"too many headers: a route can have at most {HEADERS_MAX}")
-    names = ["-".join(map(str.capitalize, name.split("-"))) for name in given]
-    for written, name in zip(given, names, strict=True):
+    names = ["-".join(map(str.capitalize, name.split("-"))) for name in requested_names]
+    for written, name in zip(requested_names, names, strict=True):
         if not _HEADER_NAME.fullmatch(written):
             raise invalid("header", written, "a name has ASCII letters, digits, - and _")
         if name in _CONNECTION_HEADERS:
@@ -192,8 +194,8 @@ def _canonical_redirect(text: str) -> str:
     Raises InvalidArgument.
     """
     url = text if "://" in text else f"https://{text}"
-    found = REDIRECT.fullmatch(url) if len(url) <= URL_LENGTH_MAX else None
-    if found is None or not 1 <= int(found[3] or 1) <= _PORT_MAX:
+    match = REDIRECT.fullmatch(url) if len(url) <= URL_LENGTH_MAX else None
+    if match is None or not 1 <= int(match[3] or 1) <= _PORT_MAX:
         raise invalid("redirect to", text, "write an ASCII URL like https://example.com/new, without ? and #")
-    scheme, host, port, path = found.groups()
+    scheme, host, port, path = match.groups()
     return f"{scheme}://{host.lower()}{f':{int(port)}' if port else ''}{path.rstrip('/')}"

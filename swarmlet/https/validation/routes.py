@@ -31,21 +31,21 @@ ROUTES_MAX = 1_000
 
 def canonicalize_routes(spec: pb.ServiceSpec) -> None:
     """Brings the spec's routes into their stored form. Raises InvalidArgument."""
-    given = spec.endpoint_spec.routes
-    if not given:
+    spec_routes = spec.endpoint_spec.routes
+    if not spec_routes:
         return
-    if len(given) > ROUTES_PER_SERVICE_MAX:
+    if len(spec_routes) > ROUTES_PER_SERVICE_MAX:
         raise InvalidArgument(f"a service can have at most {ROUTES_PER_SERVICE_MAX} routes")
     if is_job(spec.mode):
         raise InvalidArgument("jobs cannot have routes: their tasks end")
-    if sum(route.options.ByteSize() for route in given) > OPTIONS_BYTES_MAX:
+    if sum(route.options.ByteSize() for route in spec_routes) > OPTIONS_BYTES_MAX:
         raise InvalidArgument(f"the options of a service's routes can have {OPTIONS_BYTES_MAX} bytes in all")
-    routes = in_order(map(canonical_route, given))
+    routes = in_order(map(canonical_route, spec_routes))
     name, count = Counter(map(route_name, routes)).most_common(1)[0]
     if count > 1:
         raise InvalidArgument(f"route {name} is given {count} times")
-    del given[:]
-    given.extend(routes)
+    del spec_routes[:]
+    spec_routes.extend(routes)
 
 
 def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = ()) -> None:

@@ -65,10 +65,10 @@ class VmLab(ClusterView):
     async def nodes_without_machine(self) -> list[str]:
         """Returns the ids of the swarm's nodes that belong to no machine of the lab. Raises Unavailable."""
         async with self.connect(self.layout.nodes[0].name) as client:
-            known = await client.nodes(timeout=_DAEMON_TIMEOUT_SECONDS * self.layout.slowdown)
+            swarm_nodes = await client.nodes(timeout=_DAEMON_TIMEOUT_SECONDS * self.layout.slowdown)
         # Asked last, so that a join that has ended meanwhile counts.
         present = {(await self.await_daemon(node.name)).node_id for node in self.layout.nodes}
-        return [node.id for node in known if node.id not in present]
+        return [node.id for node in swarm_nodes if node.id not in present]
 
     async def start(self, name: str, *, address: str = "") -> None:
         """Boots a machine, or starts the daemon of one that runs; returns when the daemon answers.
@@ -156,9 +156,11 @@ class VmLab(ClusterView):
         return pidfiles.find(self.layout.directory, self.layout.directory / _FORWARDER)
 
     def _power_on(self, name: str) -> None:
-        machine, found = self.machine(name), qemu.find()
-        if found.is_emulated and not self.layout.emulated:
-            raise FailedPrecondition(f"this lab needs the virtualization that it had: {found.why_emulated}")
+        machine, emulator = self.machine(name), qemu.find()
+        if emulator.is_emulated and not self.layout.emulated:
+            raise FailedPrecondition(
+                f"this lab needs the virtualization that it had: {emulator.why_emulated}"
+            )
         resources.require_memory(1, self.layout.memory_mib)
         # After a reboot of the host, several commands at once would each start a switch and a forwarder.
         with locked(self.layout.directory / layouts.VMS):
@@ -167,15 +169,15 @@ class VmLab(ClusterView):
             if not self._forwarder_pids():
                 for node in self.layout.managers:
                     resources.require_port(node.dashboard_port, f"the dashboard of {node.name}")
-            machine.power_on(found)
+            machine.power_on(emulator)
             self.start_forwarder()
 
     def _load_images(self, names: Sequence[str]) -> None:
         directory = self.layout.directory / images.DIRECTORY
         errors: list[str] = []
         for machine in map(self.machine, names):
-            found = engines.load_missing(machine.engine_socket, directory, machine.node.directory)
-            errors += [f"{machine.node.name}: {error}" for error in found]
+            load_errors = engines.load_missing(machine.engine_socket, directory, machine.node.directory)
+            errors += [f"{machine.node.name}: {error}" for error in load_errors]
         if errors:
             raise Unavailable("\n".join(errors))
 

@@ -74,25 +74,25 @@ def up(
     """
     cluster.require_empty(directory)
     layout = _plan(directory, managers, workers)
-    found = qemu.find()
-    layout.emulated = found.is_emulated
+    emulator = qemu.find()
+    layout.emulated = emulator.is_emulated
     layout.memory_mib = memory_mib or layout.memory_mib
     cache = download.cache_directory()
     resources.require_ssh()
     resources.require_memory(len(layout.nodes), layout.memory_mib)
     resources.require_disk(len(layout.nodes), directory, cache)
-    if found.is_emulated:
-        say(f"The machines are emulated, which is ten to twenty times slower: {found.why_emulated}.")
+    if emulator.is_emulated:
+        say(f"The machines are emulated, which is ten to twenty times slower: {emulator.why_emulated}.")
         can_ask = sys.stdin.isatty() and sys.stderr.isatty()
         if can_ask and not click.confirm("The first lab then takes about half an hour. Go on?", err=True):
             raise FailedPrecondition("no lab was made")
     lab = VmLab(layout)
     try:
-        file = download.fetch(image or download.debian_url(found.architecture), cache)
+        file = download.fetch(image or download.debian_url(emulator.architecture), cache)
         disks.virtual_size(file)
         _choose_ports(layout)
         with cluster.creating(layout):
-            _Setup(lab, found, say).run(file, cache)
+            _Setup(lab, emulator, say).run(file, cache)
     except KeyboardInterrupt:
         say("Interrupted. No machine is left running.")
         raise
@@ -118,10 +118,10 @@ def _choose_ports(layout: Layout) -> None:
 
 
 class _Setup:
-    def __init__(self, lab: VmLab, found: Qemu, say: Callable[[str], None]) -> None:
+    def __init__(self, lab: VmLab, emulator: Qemu, say: Callable[[str], None]) -> None:
         self._lab = lab
         self._layout = lab.layout
-        self._qemu = found
+        self._qemu = emulator
         self._say = say
         self._shared = lab.layout.directory / layouts.VMS
         self._machines = [lab.machine(node.name) for node in lab.layout.nodes]
@@ -221,8 +221,8 @@ class _Setup:
             if attempts_left:
                 self._say(f"  {reason}\n  Trying again, since emulated machines may only have been slow")
                 before_retry()
-        advice = "\nEmulated machines need two idle processor cores." if self._layout.emulated else ""
-        raise FailedPrecondition(f"the machines could not be set up, and are removed:\n  {reason}{advice}")
+        hint = "\nEmulated machines need two idle processor cores." if self._layout.emulated else ""
+        raise FailedPrecondition(f"the machines could not be set up, and are removed:\n  {reason}{hint}")
 
     def _run_installer(self, words: Sequence[str]) -> tuple[int, list[str]]:
         """Runs a `swarmlet` command and shows its progress. Returns its exit status and its other lines."""

@@ -47,8 +47,10 @@ def flatten(disk: Path, copy: Path) -> None:
 
 def installed_path(image: Path, cache: Path) -> Path:
     """Returns the cache path for the disk that has this exact Swarmlet installed on `image`."""
-    found = image.stat()
-    key = hashlib.sha256(f"{image} {found.st_size} {found.st_mtime_ns}".encode() + wheels.own_wheel().content)
+    image_status = image.stat()
+    key = hashlib.sha256(
+        f"{image} {image_status.st_size} {image_status.st_mtime_ns}".encode() + wheels.own_wheel().content
+    )
     return cache / f"installed-{key.hexdigest()[:16]}.qcow2"
 
 

@@ -137,8 +137,8 @@ def _published_digest(url: str, name: str) -> tuple[str, str]:
             continue
         response.raise_for_status()
         for line in response.text.splitlines():
-            digest, _, listed = line.partition(" ")
-            if listed.strip().removeprefix("*") == name:
+            digest, _, file_name = line.partition(" ")
+            if file_name.strip().removeprefix("*") == name:
                 return algorithm, digest.lower()
     raise FailedPrecondition(
         f"cannot check {shown(url)}: no {' or '.join(_DIGEST_FILES)} beside it lists {name}. "

@@ -136,9 +136,9 @@ class Machine:
     async def correct_clock(self) -> None:
         """Sets its clock if that differs from this host's, as after a sleep. Raises FailedPrecondition."""
         before = time.time()
-        shown = float((await self.run("date +%s.%N")).split()[-1])
+        guest_time = float((await self.run("date +%s.%N")).split()[-1])
         # The clock was read between `before` and now. A relative step is immune to the delay of ssh.
-        error = shown - min(max(shown, before), time.time())
+        error = guest_time - min(max(guest_time, before), time.time())
         if abs(error) > _CLOCK_ERROR_SECONDS_MAX:
             await self.run(f"date --set='{-error:+.3f} seconds'")
 

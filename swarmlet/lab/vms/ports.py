@@ -33,11 +33,11 @@ class Port:
 
     def row(self) -> tuple[str, str, str, str]:
         """Returns the port's row in the table of `lab status`."""
-        place = f"not forwarded: {self.error}" if self.error else f"{LOOPBACK}:{self.local}"
+        local_end = f"not forwarded: {self.error}" if self.error else f"{LOOPBACK}:{self.local}"
         return (
             self.service,
             f"{self.published}/{self.protocol}",
-            place,
+            local_end,
             "" if self.error else ", ".join(self.nodes),
         )
 
@@ -46,12 +46,12 @@ def published(
     services: Iterable[pb.Service], tasks: Sequence[pb.Task], nodes: Mapping[str, str]
 ) -> list[Port]:
     """The swarm's published ports. `nodes` are the names of the nodes that can serve, by their ids."""
-    found: dict[tuple[int, str], Port] = {}
+    ports_by_key: dict[tuple[int, str], Port] = {}
 
     def add(service: pb.Service, config: pb.PortConfig, names: Iterable[str]) -> None:
         number, protocol = config.published_port, word_of(pb.PortProtocol, config.protocol)
         local = number if number >= _UNPRIVILEGED_MIN else number + _PRIVILEGED_OFFSET
-        port = found.setdefault((number, protocol), Port(service.spec.name, number, protocol, local))
+        port = ports_by_key.setdefault((number, protocol), Port(service.spec.name, number, protocol, local))
         port.nodes = sorted({*port.nodes, *names})
 
     for service in services:
@@ -62,13 +62,13 @@ def published(
             if task.service_id == service.id and is_running(task) and task.node_id in nodes:
                 for config in task.status.port_status.ports:
                     add(service, config, [nodes[task.node_id]])
-    for port in found.values():
-        owner = found.get((port.local, port.protocol), port)
+    for port in ports_by_key.values():
+        owner = ports_by_key.get((port.local, port.protocol), port)
         if port.protocol != "tcp":
             port.error = "only TCP is forwarded"
         elif owner is not port:
             port.error = f"port {port.local} leads to {owner.service}"
-    return [found[key] for key in sorted(found)]
+    return [ports_by_key[key] for key in sorted(ports_by_key)]
 
 
 def save(layout: Layout, ports: Iterable[Port]) -> None:

@@ -154,15 +154,15 @@ def find() -> Qemu:
             "virtual machines need Linux, WSL 2 or macOS on x86-64 or Arm, "
             f"and this is {system} on {platform.machine()}"
         )
-    advice = _how_to_install(system, architecture)
+    hint = _how_to_install(system, architecture)
     name = f"qemu-system-{architecture}"
     program = shutil.which(name)
     if program is None or shutil.which(IMAGE_TOOL) is None:
         raise FailedPrecondition(
-            f"virtual machines need QEMU, and {IMAGE_TOOL if program else name} is missing: {advice}"
+            f"virtual machines need QEMU, and {IMAGE_TOOL if program else name} is missing: {hint}"
         )
     _require_version(program)
-    firmware = _arm_firmware(program, advice) if architecture == "aarch64" else None
+    firmware = _arm_firmware(program, hint) if architecture == "aarch64" else None
     fast = Qemu(program, system, architecture, "hvf" if system == "darwin" else "kvm", firmware)
     reason = _why_not_accelerated(fast)
     return replace(fast, accelerator="tcg", why_emulated=reason) if reason else fast
@@ -176,22 +176,22 @@ def _how_to_install(system: str, architecture: str) -> str:
 
 def _require_version(program: str) -> None:
     done = _run([program, "--version"])
-    found = re.search(r"version (\d+)\.(\d+)", done.stdout)
-    if found is None:
+    match = re.search(r"version (\d+)\.(\d+)", done.stdout)
+    if match is None:
         raise FailedPrecondition(f"{program} does not work; install QEMU again: {done.stderr.strip()}")
-    if (int(found[1]), int(found[2])) < _VERSION_MIN:
+    if (int(match[1]), int(match[2])) < _VERSION_MIN:
         raise FailedPrecondition(
-            f"{program} has {found[0]}, and the lab needs {'.'.join(map(str, _VERSION_MIN))} or newer, "
+            f"{program} has {match[0]}, and the lab needs {'.'.join(map(str, _VERSION_MIN))} or newer, "
             "as in Debian 12 and Ubuntu 24.04"
         )
 
 
-def _arm_firmware(program: str, advice: str) -> Path:
+def _arm_firmware(program: str, hint: str) -> Path:
     prefixes = (Path(program).parents[1], Path(program).resolve().parents[1])
     for path in (prefix / name for prefix in prefixes for name in _ARM_FIRMWARE):
         if path.exists():
             return path
-    raise FailedPrecondition(f"QEMU's UEFI firmware for Arm is missing below {prefixes[0]}/share: {advice}")
+    raise FailedPrecondition(f"QEMU's UEFI firmware for Arm is missing below {prefixes[0]}/share: {hint}")
 
 
 def _why_not_accelerated(qemu: Qemu) -> str:

@@ -27,12 +27,12 @@ _PORT_MAX = 65535
 
 def require_ssh() -> str:
     """Returns the path of ssh. Raises FailedPrecondition."""
-    found = shutil.which("ssh")
-    if found is None:
+    path = shutil.which("ssh")
+    if path is None:
         raise FailedPrecondition(
             "virtual machines need ssh: on Debian or Ubuntu, run `sudo apt install openssh-client`"
         )
-    return found
+    return path
 
 
 def require_memory(machines: int, each_mib: int) -> None:

@@ -58,15 +58,15 @@ def ssh_path(path: Path) -> str:
 def proxy_variables(layout: Layout) -> dict[str, str]:
     """This host's proxies, as a machine reaches them: from the environment, or from a Mac's settings."""
     proxies = urllib.request.getproxies()
-    found = {
+    variables = {
         f"{scheme}_proxy": _LOOPBACK_HOST.sub(rf"\g<1>{USER_HOST}", url if "://" in url else f"http://{url}")
         for scheme in ("http", "https")
         if (url := proxies.get(scheme))
     }
-    if found:
+    if variables:
         direct = ["localhost", "127.0.0.1", *(node.address for node in layout.nodes), proxies.get("no", "")]
-        found["no_proxy"] = "*" if direct[-1] == "*" else ",".join(filter(None, direct))
-    return found | {name.upper(): value for name, value in found.items()}
+        variables["no_proxy"] = "*" if direct[-1] == "*" else ",".join(filter(None, direct))
+    return variables | {name.upper(): value for name, value in variables.items()}
 
 
 def write(directory: Path, layout: Layout, node: NodeLayout, *, mac: str, shared: Path) -> None:

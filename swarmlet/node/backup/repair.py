@@ -70,10 +70,11 @@ def reset(directory: Path, now: datetime, unlock_key: Callable[[], str]) -> str:
     """
     with _repairing(directory, unlock_key) as (state, membership, keys, repaired):
         RaftFiles(repaired, keys).journal.close()
-        kept = _replace_files(state, repaired, now)
+        old_files_note = _replace_files(state, repaired, now)
     if is_only_manager(membership):
-        return f"This manager's log is empty now. To restore a backup, {_RESTORE}.{kept}"
-    return f"This manager's log is empty now. Start the daemon: it gets the state from the leader.{kept}"
+        return f"This manager's log is empty now. To restore a backup, {_RESTORE}.{old_files_note}"
+    report = "This manager's log is empty now. Start the daemon: it gets the state from the leader."
+    return report + old_files_note
 
 
 def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callable[[], str]) -> str:
@@ -103,10 +104,11 @@ def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callab
                 f"too little of {state.raft} is readable to continue with it{earlier}. Use another manager, "
                 f"or restore a backup: repeat this command with --reset, {_RESTORE}"
             ) from error
-        kept = _replace_files(state, repaired, now)
+        old_files_note = _replace_files(state, repaired, now)
         state.save_membership(replace(membership, managers=(address,)))
     loss = f" {lost[0].upper()}{lost[1:]}: repeat the latest changes." if lost else ""
-    return f"This is the only manager now; start the daemon. Other managers become workers.{loss}{kept}"
+    report = "This is the only manager now; start the daemon. Other managers become workers."
+    return report + loss + old_files_note
 
 
 @contextmanager
@@ -137,9 +139,12 @@ def _replace_files(state: StateDir, repaired: Path, now: datetime) -> str:
     """Moves the Raft directory aside and `repaired` into its place. Returns a note on the old files."""
     note = ""
     if state.raft.exists():
-        kept = state.path / f"{_KEPT_PREFIX}{now:%Y%m%dT%H%M%S.%f}"
-        state.move_raft(kept)
-        note = f"\nThe old files are in {kept}. They hold the swarm's secrets: delete them when all is well."
+        old_directory = state.path / f"{_KEPT_PREFIX}{now:%Y%m%dT%H%M%S.%f}"
+        state.move_raft(old_directory)
+        note = (
+            f"\nThe old files are in {old_directory}. They hold the swarm's secrets: "
+            "delete them when all is well."
+        )
     repaired.rename(state.raft)
     sync_directory(state.path)
     return note

@@ -37,8 +37,8 @@ def make_dashboard(config: DaemonConfig, owner: Owner) -> Dashboard:
             sent = name.encode("idna").decode()
             raise InvalidArgument(f"--dashboard-name {name}: write it as browsers send it: {sent}")
     if config.dashboard_cert:
-        given = _load_certificate(config.dashboard_cert, config.dashboard_key)
-        names = (*names, *_dns_names_in(given, config.dashboard_cert))
+        user_certificate = _load_certificate(config.dashboard_cert, config.dashboard_key)
+        names = (*names, *_dns_names_in(user_certificate, config.dashboard_cert))
     return Dashboard(
         owner,
         address=config.dashboard_addr,
@@ -99,11 +99,13 @@ def _certificate_provider(config: DaemonConfig, owner: Owner, names: tuple[str, 
         now, cluster = datetime.now(UTC), _cluster(owner)
         root = signed_by if cluster is None else cluster.root_ca.certificate_pem
         # Only the event loop may read the daemon's state.
-        known = [*filter(None, [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names])]
+        current_names = [
+            *filter(None, [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names])
+        ]
         is_fresh = signed_at <= now <= signed_at + PAGES_LIFETIME / 2
-        if signed is None or root != signed_by or not is_fresh or not set(known) <= set(signed_for):
-            signed, signed_at = await asyncio.to_thread(_sign_certificate, cluster, known, now), now
-            signed_by, signed_for = b"" if cluster is None else root, known
+        if signed is None or root != signed_by or not is_fresh or not set(current_names) <= set(signed_for):
+            signed, signed_at = await asyncio.to_thread(_sign_certificate, cluster, current_names, now), now
+            signed_by, signed_for = b"" if cluster is None else root, current_names
         return signed
 
     return current

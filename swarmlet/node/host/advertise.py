@@ -47,10 +47,10 @@ def advertise_address(requested: str, listen_addr: str) -> str:
             "could not find a system IP address to advertise - specify one with --advertise-addr"
         )
     if len(candidates) > 1:
-        found = ", ".join(f"{ip} on interface {name}" for name, ip in candidates)
+        choices = ", ".join(f"{ip} on interface {name}" for name, ip in candidates)
         raise AmbiguousAddress(
             "could not choose an IP address to advertise since this system has multiple addresses "
-            f"({found}) - specify one with --advertise-addr"
+            f"({choices}) - specify one with --advertise-addr"
         )
     return join_address(candidates[0][1], port)
 
@@ -203,11 +203,11 @@ def address_from_here(address: str, advertised: str, listen_addr: str) -> str:
 
 def unreachable_warning(advertised: str) -> str:
     """The warning for a new manager that does not reach itself at its advertised address."""
-    own = ", ".join(reachable_addresses())
+    local_addresses = ", ".join(reachable_addresses())
     return (
         f"this node cannot reach itself at {advertised}, the address that other nodes will use. Unless it "
         f"leads here from outside, run `swarmlet swarm leave --force`, and then `swarmlet swarm init "
-        f"--advertise-addr ADDRESS` with an address of this node{own and f': {own}'}"
+        f"--advertise-addr ADDRESS` with an address of this node{local_addresses and f': {local_addresses}'}"
     )
 
 
@@ -256,13 +256,13 @@ def moved_to(membership: Membership, address: str) -> Membership:
 def _address_of_interface(requested: str, port: int, kind: str = "advertise") -> str:
     """Returns the IP:PORT of an interface, whose name may have a colon, or of INTERFACE:PORT."""
     # The first address of each interface.
-    found = dict(reversed([*_ipv4_addresses()]))
-    if requested in found:
-        return join_address(found[requested], port)
+    addresses_by_interface = dict(reversed([*_ipv4_addresses()]))
+    if requested in addresses_by_interface:
+        return join_address(addresses_by_interface[requested], port)
     name, _, own_port = requested.rpartition(":")
-    if name in found:
+    if name in addresses_by_interface:
         with suppress(InvalidArgument):
-            return join_address(*split_address(f"{found[name]}:{own_port}"))
+            return join_address(*split_address(f"{addresses_by_interface[name]}:{own_port}"))
     raise InvalidArgument(
         f"{kind} address must be a non-zero IP address or network interface (with optional port number)"
     )

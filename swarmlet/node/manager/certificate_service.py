@@ -72,7 +72,7 @@ class CertificateService(ca_pb2_grpc.CertificatesServicer):
         self, request: pb.IssueCertificateRequest, peer_ip: str
     ) -> pb.IssueCertificateResponse:
         """Issues a certificate to a joining node; forwards the request if another manager leads."""
-        seen = 0
+        change_count = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(JOIN_LEADER_SECONDS):
                 while not is_certainly_lost(self._raft):
@@ -85,7 +85,7 @@ class CertificateService(ca_pb2_grpc.CertificatesServicer):
                         log.debug("a joining node waits for a leader", peer=peer_ip, reason=error.message)
                     with suppress(TimeoutError):
                         async with asyncio.timeout(PAUSE_SECONDS):
-                            seen = await self._raft.leadership(seen)
+                            change_count = await self._raft.leadership(change_count)
         raise self._no_leader()
 
     async def _issue_by_leader(

@@ -19,10 +19,10 @@ log = structlog.get_logger(__name__)
 
 async def log_leaderless(raft: Consensus, no_leader: Callable[[], SwarmletError]) -> None:
     """Logs the reason once a minute while there is no leader, except during an ordinary election."""
-    seen = 0
+    change_count = 0
     while True:
         if raft.leader is not None or not raft.members:
-            seen = await raft.leadership(seen)
+            change_count = await raft.leadership(change_count)
         elif raft.leaderless_seconds < STALLED_SECONDS:
             await asyncio.sleep(1.0)
         else:

@@ -257,11 +257,11 @@ class Manager:
 
     async def wait_until_leading(self, seconds: float) -> None:
         """Returns once this manager leads. Raises Unavailable after `seconds`."""
-        seen = 0
+        change_count = 0
         try:
             async with asyncio.timeout(seconds):
                 while not self.raft.is_leader:
-                    seen = await self.raft.leadership(seen)
+                    change_count = await self.raft.leadership(change_count)
         except TimeoutError:
             raise Unavailable("this manager could not take the lead of its swarm") from None
 
@@ -308,9 +308,9 @@ class Manager:
             # A server whose start was cancelled may keep its port, and cannot be stopped.
             await run_to_completion(server.start())
         except RuntimeError as error:
-            advice = "choose another with --listen-addr, and give --advertise-addr the same port"
+            hint = "choose another with --listen-addr, and give --advertise-addr the same port"
             raise FailedPrecondition(
-                f"cannot listen on {join_address(host, port)}: {error}; {advice}"
+                f"cannot listen on {join_address(host, port)}: {error}; {hint}"
             ) from error
         bootstrap_server = BootstrapServer(
             self._identity,
@@ -326,14 +326,15 @@ class Manager:
         if is_unspecified(host) and ":" in host_of(self.address):
             # As gRPC's port does, these must answer at an advertised IPv6 address.
             host = "::"
-        own, *alternates = tls_ports(port)
-        await bootstrap_server.start(host, own)
+        main_port, *alternates = tls_ports(port)
+        await bootstrap_server.start(host, main_port)
         for alternate in alternates:
             try:
                 await bootstrap_server.start(host, alternate)
             except Unavailable as error:
                 self.warnings.append(
-                    f"This manager {error.message}. Firewalls must let TCP {own} through to it, or free "
+                    f"This manager {error.message}. Firewalls must let TCP {main_port} through to it, "
+                    "or free "
                     f"port {alternate} and restart the daemon."
                 )
                 log.warning("the alternate port is taken", remedy=self.warnings[-1])
@@ -383,8 +384,8 @@ class Manager:
     def _roots(self) -> bytes:
         """All roots that join tokens may name: this manager may be a step behind in a root rotation."""
         cluster = self.store.view.cluster()
-        known = trusted_roots_pem(cluster.root_ca) if cluster is not None else b""
-        certificates = split_certificates(known + self._identity().root_pem)
+        stored_roots = trusted_roots_pem(cluster.root_ca) if cluster is not None else b""
+        certificates = split_certificates(stored_roots + self._identity().root_pem)
         return join_certificates(list(dict.fromkeys(certificates)))
 
     async def _follow_cluster(self) -> None:
@@ -456,7 +457,7 @@ class Manager:
 
     async def _follow_leadership(self) -> None:
         """Runs `_lead` during each term in which this manager leads."""
-        seen = term = 0
+        change_count = term = 0
         leading: asyncio.Task[None] | None = None
         has_followed = False
         try:
@@ -474,7 +475,7 @@ class Manager:
                     )
                 if self.raft.leader is not None:
                     has_followed = not self.raft.is_leader
-                seen = await self.raft.leadership(seen)
+                change_count = await self.raft.leadership(change_count)
         finally:
             await cancel(leading)
 
@@ -484,8 +485,8 @@ class Manager:
 
     def _clock_offset(self, has_followed: bool) -> timedelta:
         """How far this clock is ahead of the former leader's; only known if that one was followed."""
-        own = self.store.view.nodes.get(self.raft.node_id) if has_followed else None
-        return timedelta(seconds=own.status.clock_offset_seconds if own is not None else 0)
+        local_node = self.store.view.nodes.get(self.raft.node_id) if has_followed else None
+        return timedelta(seconds=local_node.status.clock_offset_seconds if local_node is not None else 0)
 
     def _plan_again(self) -> None:
         """Makes every controller reconcile all of its objects again."""

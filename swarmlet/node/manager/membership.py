@@ -96,11 +96,12 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
 
     async def _check_new_address(self, member: pb.RaftMember) -> None:
         """Raises Unavailable if a member asks for an address at which the leader cannot reach it."""
-        known = self._raft.core.members.get(member.node_id, member.address)
-        has_moved = known != member.address and self._raft.is_leader
+        logged_address = self._raft.core.members.get(member.node_id, member.address)
+        has_moved = logged_address != member.address and self._raft.is_leader
         if has_moved and not await self._answers_at(member.node_id, member.address):
             raise Unavailable(
-                f"the swarm's leader cannot reach this manager at {member.address}, and keeps {known}: check "
+                f"the swarm's leader cannot reach this manager at {member.address}, and keeps "
+                f"{logged_address}: check "
                 "--advertise-addr, and that its TCP port is open to the managers"
             )
 
@@ -209,11 +210,11 @@ class MembershipReconciler:
             return
         addresses = {member.node_id: member.address for member in self._raft.members}
         view = transaction.view
-        known = {node.id: node for node in view.nodes.find("manager", True)}
-        known.update(
+        nodes_by_id = {node.id: node for node in view.nodes.find("manager", True)}
+        nodes_by_id.update(
             (node_id, node) for node_id in addresses if (node := view.nodes.get(node_id)) is not None
         )
-        for node in known.values():
+        for node in nodes_by_id.values():
             desired = self._status_of(node.id, addresses, reachable)
             current = node.manager_status if node.HasField("manager_status") else None
             if desired == current:
@@ -298,4 +299,4 @@ async def _call_leader(
                 target = leader
     if not failures or not isinstance(last, (NotLeader, Unavailable)):
         raise last
-    raise Unavailable("; ".join(f"manager at {address}: {why}" for address, why in failures.items()))
+    raise Unavailable("; ".join(f"manager at {address}: {reason}" for address, reason in failures.items()))

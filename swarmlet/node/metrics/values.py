@@ -106,11 +106,11 @@ def collect_network(samples: Samples, network: NodeNetwork) -> None:
 async def collect_traffic(samples: Samples, network: NodeNetwork) -> None:
     """Adds the connection, packet and byte counters of published ports and virtual IPs."""
     try:
-        found = await network.traffic()
+        traffic_by_labels = await network.traffic()
     except SwarmletError as error:
         log.warning("cannot read the traffic of published ports and virtual IPs", error=str(error))
         return
-    for labels, traffic in found.items():
+    for labels, traffic in traffic_by_labels.items():
         metrics = c.AT_ADDRESS if isinstance(labels, AtAddress) else c.AT_PORT
         for metric, value in zip(metrics, traffic, strict=True):
             samples.add(metric, value, *labels)

@@ -65,23 +65,23 @@ def short_collections() -> Iterator[None]:
     # Imports leave half a MiB of garbage, such as classes that decorators have replaced. The rest stays.
     gc.collect()
     gc.freeze()
-    kept = gc.get_freeze_count()
+    frozen_count = gc.get_freeze_count()
     enough = 1
     """The lowest generation whose collection was thorough enough to freeze the objects that survived it."""
 
     def freeze_survivors(phase: str, info: dict[str, int]) -> None:
-        nonlocal thaw_at, kept, enough
+        nonlocal thaw_at, frozen_count, enough
         if phase != "stop" or info["generation"] < enough:
             return
         if monotonic() >= thaw_at:
             thaw_at = monotonic() + _THAW_SECONDS
-            if gc.get_freeze_count() > _THAW_GROWTH * kept:
-                kept, enough = 0, 2
+            if gc.get_freeze_count() > _THAW_GROWTH * frozen_count:
+                frozen_count, enough = 0, 2
                 gc.unfreeze()
                 return
         if _count_survivors() > _SURVIVORS_MAX:
             gc.freeze()
-            kept, enough = kept or gc.get_freeze_count(), 1
+            frozen_count, enough = frozen_count or gc.get_freeze_count(), 1
 
     thresholds = gc.get_threshold()
     gc.callbacks.append(freeze_survivors)

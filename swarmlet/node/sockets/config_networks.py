@@ -40,8 +40,8 @@ class ConfigNetworks:
                 from swarmlet.control.filters import matching_networks
                 from swarmlet.runtime.docker.networks.config_networks import list_config_networks
 
-                found = await list_config_networks(engine)
-                response.networks.extend(await matching_networks(found, request.filters))
+                config_networks = await list_config_networks(engine)
+                response.networks.extend(await matching_networks(config_networks, request.filters))
         return response
 
     async def remove(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:

@@ -139,13 +139,13 @@ class _SocketHolder:
                 # A second daemon gets nothing.
                 self._handover.accept()[0].close()
 
-    def _is_in_place(self, own: socket.socket) -> bool:
+    def _is_in_place(self, held_socket: socket.socket) -> bool:
         """Whether the socket's file has been neither removed nor replaced."""
-        return _inode(own) == self._inodes[own] != 0
+        return _inode(held_socket) == self._inodes[held_socket] != 0
 
     def _remove_files(self) -> None:
-        for own in filter(self._is_in_place, self._inodes):
-            Path(own.getsockname()).unlink()
+        for held_socket in filter(self._is_in_place, self._inodes):
+            Path(held_socket.getsockname()).unlink()
         self._restarting.unlink(missing_ok=True)
 
 

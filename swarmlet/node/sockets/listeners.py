@@ -70,16 +70,16 @@ class Listeners:
             return
         paths = [docker_socket_of(self._path, self._docker_socket), task_socket_beside(self._path)]
         with holder.connect(self._holder_path) or contextlib.nullcontext() as earlier:
-            kept = holder.receive(earlier) if earlier else []
-            keep = keep or bool(kept)
+            inherited_sockets = holder.receive(earlier) if earlier else []
+            keep = keep or bool(inherited_sockets)
             try:
-                own = self._open(paths, kept)
+                daemon_sockets = self._open(paths, inherited_sockets)
             finally:
-                for listener in kept:
+                for listener in inherited_sockets:
                     listener.close()
-            if own and keep:
+            if daemon_sockets and keep:
                 try:
-                    holder.start_holder(self._holder_path, self._path, own)
+                    holder.start_holder(self._holder_path, self._path, daemon_sockets)
                 except OSError as error:
                     self.warnings.append(f"the sockets will not outlive the daemon: {error}")
                 else:
@@ -114,30 +114,30 @@ class Listeners:
     def _is_docker_socket_disabled(self) -> bool:
         return self._docker_socket == NOWHERE
 
-    def _open(self, paths: list[Path], kept: list[socket.socket]) -> list[socket.socket]:
+    def _open(self, paths: list[Path], inherited_sockets: list[socket.socket]) -> list[socket.socket]:
         """Opens the sockets, and returns those that are not systemd's.
 
         The first path is the host's socket.
         """
-        public, own = paths[0], []
+        public, daemon_sockets = paths[0], []
         for path in paths:
             try:
                 listener = _take(self.unused, path)
                 if listener is None:
-                    listener = _take(kept, path)
+                    listener = _take(inherited_sockets, path)
                     if listener is None or path == public:
                         listener = open_socket(
                             path, group=self._group, flag="--docker-socket", bound=listener
                         )
                     listener.listen(socket.SOMAXCONN)
-                    own.append(listener)
+                    daemon_sockets.append(listener)
                     self._paths_to_remove.append(path)
                 self.docker.append(listener)
             except (FailedPrecondition, OSError) as error:
                 if path == public and self._docker_socket:
                     raise
                 self.warnings.append(f"Docker's clients are not served at {path}: {error}")
-        return own
+        return daemon_sockets
 
 
 def refuse_waiting(passed: Sequence[PassedSocket], local: Path, reason: str) -> None:

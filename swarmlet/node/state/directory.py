@@ -115,10 +115,11 @@ class StateDir:
 
     def _check_format(self) -> None:
         """Raises FailedPrecondition for a directory that only a newer version can read."""
-        found, writer = self._recorded_version()
-        if found > FORMAT:
+        stored_format, writer = self._recorded_version()
+        if stored_format > FORMAT:
             raise FailedPrecondition(
-                f"the state directory {self.path} was written by Swarmlet {writer} in format {found}; this "
+                f"the state directory {self.path} was written by Swarmlet {writer} in format "
+                f"{stored_format}; this "
                 f"version, {__version__}, reads formats up to {FORMAT}. Start the newer version again, or "
                 "remove the directory and let this node join again"
             )
@@ -225,8 +226,8 @@ def _read_json(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
 
 
 def _parse_membership(values: dict[str, Any]) -> Membership:
-    known = {entry.name: values[entry.name] for entry in fields(Membership) if entry.name in values}
-    membership = Membership(**{**known, "managers": tuple(values["managers"])})
+    field_values = {entry.name: values[entry.name] for entry in fields(Membership) if entry.name in values}
+    membership = Membership(**{**field_values, "managers": tuple(values["managers"])})
     ids = (membership.node_id, membership.cluster_id)
     addresses = (membership.advertise_addr, membership.listen_addr, membership.data_path_addr)
     texts = (*ids, *addresses, *membership.managers)

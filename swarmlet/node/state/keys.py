@@ -136,15 +136,15 @@ class ManagerKeys:
 
     def _write(self, unlock_key: bytes, version: int, keys: list[SealingKey]) -> None:
         """Replaces the key file with `keys`, sealed with the unlock key if there is one."""
-        listed = [{"id": key.id.hex(), "key": key.key.hex()} for key in keys]
+        entries = [{"id": key.id.hex(), "key": key.key.hex()} for key in keys]
         values: dict[str, Any] = {"cluster_version": version}
         if unlock_key:
             sealed = unlockkey.sealing_key(unlock_key).seal(
-                json.dumps(listed).encode(), _context(self._node_id, version)
+                json.dumps(entries).encode(), _context(self._node_id, version)
             )
             values["sealed"] = base64.b64encode(sealed).decode()
         else:
-            values["keys"] = listed
+            values["keys"] = entries
         body = json.dumps(values).encode()
         first = f"{_MAGIC} {hashlib.sha256(body).hexdigest()}\n".encode()
         replace_file(self._path, [first, body])
@@ -174,9 +174,9 @@ def _read(path: Path) -> dict[str, Any]:
         raise Damaged(path, "is damaged") from None
 
 
-def _parse_ring(listed: list[dict[str, str]]) -> KeyRing:
+def _parse_ring(entries: list[dict[str, str]]) -> KeyRing:
     current, *older = (
-        SealingKey(bytes.fromhex(entry["id"]), bytes.fromhex(entry["key"])) for entry in listed
+        SealingKey(bytes.fromhex(entry["id"]), bytes.fromhex(entry["key"])) for entry in entries
     )
     return KeyRing(current, *older)
 

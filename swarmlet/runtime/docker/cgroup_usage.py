@@ -45,9 +45,9 @@ def _groups(process: str, container_id: str) -> dict[str, str]:
     groups = {}
     for line in read_kernel_file(f"{process}/cgroup").decode().splitlines():
         _, controllers, path = line.split(":", 2)
-        before, found, after = path.partition(container_id)
-        if found:
-            directory = f"{kernel_memory.CGROUPS}/{controllers}{before}{found}{after.partition('/')[0]}"
+        before, matched_id, after = path.partition(container_id)
+        if matched_id:
+            directory = f"{kernel_memory.CGROUPS}/{controllers}{before}{matched_id}{after.partition('/')[0]}"
             groups.update(dict.fromkeys(controllers.split(","), directory))
     return groups
 

@@ -115,11 +115,11 @@ def endpoint_addresses(
     if not address:
         return []
     targets = {(p.protocol, p.target_port) for p in _ports(task) if p.publish_mode == pb.PUBLISH_MODE_INGRESS}
-    found = [
+    ingress_addresses = [
         pb.EndpointAddress(protocol=protocol, target_port=port, address=address, port=port)
         for protocol, port in sorted(targets)
     ]
-    return found + [
+    return ingress_addresses + [
         pb.EndpointAddress(
             protocol=port.protocol,
             target_port=port.target_port,
@@ -139,9 +139,9 @@ def _host_ports(task: pb.Task, inspected: Mapping[str, Any]) -> list[pb.PortConf
     Without its userland proxy, an engine publishes nothing on IPv6 for a container that has only IPv4.
     """
     published = list((port_status(task, inspected) or pb.PortStatus()).ports)
-    known = {(_port_key(port), port.host_ip) for port in published}
+    published_keys = {(_port_key(port), port.host_ip) for port in published}
     requested = (p for p in _ports(task) if p.publish_mode == pb.PUBLISH_MODE_HOST and is_ipv6_only(p))
-    return published + [port for port in requested if (_port_key(port), port.host_ip) not in known]
+    return published + [port for port in requested if (_port_key(port), port.host_ip) not in published_keys]
 
 
 def port_status(task: pb.Task, inspected: Mapping[str, Any]) -> pb.PortStatus | None:
@@ -161,10 +161,10 @@ def port_status(task: pb.Task, inspected: Mapping[str, Any]) -> pb.PortStatus | 
             numbers = []
         if numbers:
             taken.add((_port_key(port), numbers[0]))
-            found = pb.PortConfig()
-            found.CopyFrom(port)
-            found.published_port = numbers[0]
-            ports.append(found)
+            bound_port = pb.PortConfig()
+            bound_port.CopyFrom(port)
+            bound_port.published_port = numbers[0]
+            ports.append(bound_port)
     return pb.PortStatus(ports=ports) if ports else None
 
 

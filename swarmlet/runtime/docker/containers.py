@@ -150,7 +150,7 @@ class Containers:
         """The engine's last description."""
         self._background = TaskSet()
         self._listing = asyncio.Lock()
-        self._listed = False
+        self._is_listed = False
         self._refreshing: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
@@ -161,7 +161,7 @@ class Containers:
         """Waits until the event stream is connected and the containers of an earlier daemon are listed."""
         async with self._listing:
             await self.engine.watch()
-            if self._listed:
+            if self._is_listed:
                 return
             for entry in await self.engine.containers():
                 if task_id := task_id_of(entry):
@@ -170,7 +170,7 @@ class Containers:
                     self._misnamed.add(entry["Id"])
             for task in self.tasks.values():
                 self._adopt_renamed(task)
-            self._listed = True
+            self._is_listed = True
 
     def add_task(self, task: pb.Task) -> None:
         self.tasks[task.id] = task
@@ -312,7 +312,7 @@ class Containers:
 
         The response to a creation may be lost, with the connection or with the daemon that awaited it.
         """
-        if self._listed:
+        if self._is_listed:
             for entry in filter(self._is_stray, await self.engine.containers()):
                 await self.unnamed_volumes.remove_container(entry["Id"])
 
@@ -396,9 +396,13 @@ class Containers:
         """Stops or removes the containers that were started or created unseen, and are not wanted."""
         try:
             for entry in await until_answered(self.engine.containers):
-                known = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))
-                if known is not None and known.id == entry["Id"] and entry["State"] in _ALIVE:
-                    self._stop_if_unwanted(known)
+                tracked_container = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))
+                if (
+                    tracked_container is not None
+                    and tracked_container.id == entry["Id"]
+                    and entry["State"] in _ALIVE
+                ):
+                    self._stop_if_unwanted(tracked_container)
             await until_answered(self.remove_strays)
         except EngineRefused as error:
             _log.warning("cannot list containers after reconnecting to the engine", error=str(error))

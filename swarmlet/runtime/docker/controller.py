@@ -321,9 +321,9 @@ class DockerController(Controller):
         with self._waiting_for("the Docker Engine to stop its container"), engine_errors(TaskFailed):
             if (container := await self._begin_stop()) is not None:
                 await self._kill(container)
-            elif (ended := self._runtime.container(self._task.id)) is not None:
+            elif (ended_container := self._runtime.container(self._task.id)) is not None:
                 # The container has ended, but a user may have started it again.
-                await self._runtime.force_stop(ended)
+                await self._runtime.force_stop(ended_container)
 
     async def release(self) -> None:
         self._resources = replace(self._resources, secrets={}, configs={})

@@ -53,7 +53,7 @@ class EndedContainers:
     async def largest_first(self) -> list[SizedContainer]:
         """Returns the containers that are worth removing."""
         self._small &= self.task_ids
-        found = []
+        removable_containers = []
         for task_id in self.task_ids - self._small:
             try:
                 containers = await self._measure(f"{TASK_ID_LABEL}={task_id}")
@@ -62,10 +62,10 @@ class EndedContainers:
                 _log.debug("cannot measure the container of an ended task", task=task_id, error=str(error))
                 continue
             if containers and containers[0].size_bytes >= SIZE_BYTES_MIN:
-                found.append(containers[0])
+                removable_containers.append(containers[0])
             else:
                 self._small.add(task_id)
-        return sorted(found, key=lambda container: -container.size_bytes)
+        return sorted(removable_containers, key=lambda container: -container.size_bytes)
 
     async def remove(self, container: SizedContainer) -> bool:
         """Removes the container without its volumes. Returns False if the engine refuses."""

@@ -119,8 +119,8 @@ class Command(Attachment):
         await self._engine.call_on_container(APIClient.exec_resize, self._id, rows, columns)
 
     async def _inspect(self) -> Json:
-        found: Json = await self._engine.call_on_container(APIClient.exec_inspect, self._id)
-        return found
+        description: Json = await self._engine.call_on_container(APIClient.exec_inspect, self._id)
+        return description
 
 
 async def begin_command(engine: Engine, container: Container, spec: pb.ExecSpec) -> None:

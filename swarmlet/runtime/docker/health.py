@@ -51,6 +51,6 @@ async def _early_settings(engine: Engine, image_name: str, task: pb.Task) -> pb.
         start_period_ns=check.get("StartPeriod", 0),
         start_interval_ns=check.get("StartInterval", 0),
     )
-    own = task.spec.container_spec.healthcheck
-    early = with_early_checks(own, inherited)
-    return None if early == own else early
+    task_settings = task.spec.container_spec.healthcheck
+    early = with_early_checks(task_settings, inherited)
+    return None if early == task_settings else early

@@ -35,11 +35,11 @@ def _conflict(task: pb.Task) -> str:
         for port in task.endpoint.ports or task.endpoint.spec.ports
         if port.publish_mode == pb.PUBLISH_MODE_HOST and not is_ipv6_only(port)
     }
-    own = own_inodes()
+    daemon_inodes = own_inodes()
     for socket in sockets_at(addresses):
         if (
             socket.is_listener
-            and socket.inode not in own
+            and socket.inode not in daemon_inodes
             and socket.overlaps(addresses[socket.protocol, socket.number])
         ):
             return f"port {socket.number}/{socket.protocol} is {in_use_by(program_of(socket))}"

@@ -54,15 +54,15 @@ async def managed_plugins(engine: Engine) -> list[Mapping[str, Any]]:
 
 def described(info: Mapping[str, Any], managed: Iterable[Mapping[str, Any]]) -> list[pb.PluginDescription]:
     """All drivers that tasks can use, from the engine's description and its list of plugins."""
-    found = {(kind, name) for kind, names in (info.get("Plugins") or {}).items() for name in names or ()}
+    drivers = {(kind, name) for kind, names in (info.get("Plugins") or {}).items() for name in names or ()}
     for plugin in managed:
         if not plugin.get("Enabled"):
             continue
         for interface in ((plugin.get("Config") or {}).get("Interface") or {}).get("Types") or ():
             prefix, _, capability = str(interface).partition("/")[0].partition(".")
             if prefix == "docker":
-                found.add((_KINDS.get(capability, capability), str(plugin["Name"])))
-    return [pb.PluginDescription(type=kind, name=name) for kind, name in sorted(found)]
+                drivers.add((_KINDS.get(capability, capability), str(plugin["Name"])))
+    return [pb.PluginDescription(type=kind, name=name) for kind, name in sorted(drivers)]
 
 
 def reported_by_engine(resources: Iterable[Mapping[str, Any]]) -> Iterator[pb.GenericResource]:

@@ -34,17 +34,17 @@ class LogLimit:
 
     async def applied_to(self, config: Json) -> Json:
         """A container's configuration, with the limit if it needs one. Raises EngineUnavailable."""
-        given = config["HostConfig"].get("LogConfig") or {"Type": "", "Config": {}}
-        if given["Type"] not in ("", _DRIVER) or "max-size" in given["Config"]:
+        log_config = config["HostConfig"].get("LogConfig") or {"Type": "", "Config": {}}
+        if log_config["Type"] not in ("", _DRIVER) or "max-size" in log_config["Config"]:
             return config
         try:
             defaults = await self._engine_defaults(config["Image"])
         except EngineRefused as error:
             _log.warning("cannot find out whether the engine limits logs", error=str(error))
             return config
-        if (given["Type"] or defaults["Type"]) != _DRIVER or "max-size" in defaults["Config"]:
+        if (log_config["Type"] or defaults["Type"]) != _DRIVER or "max-size" in defaults["Config"]:
             return config
-        limited = {"Type": _DRIVER, "Config": LIMIT | defaults["Config"] | given["Config"]}
+        limited = {"Type": _DRIVER, "Config": LIMIT | defaults["Config"] | log_config["Config"]}
         return config | {"HostConfig": config["HostConfig"] | {"LogConfig": limited}}
 
     async def _engine_defaults(self, image: str) -> Json:

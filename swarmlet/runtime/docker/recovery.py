@@ -75,11 +75,11 @@ class NetworkRecovery:
 
     async def _watch_routes(self) -> None:
         """Reports changes of the host's routes: a network created right after must avoid a new subnet."""
-        known: frozenset[IPv4Network] = await asyncio.to_thread(routed_subnets)
+        subnets: frozenset[IPv4Network] = await asyncio.to_thread(routed_subnets)
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            known, before = await asyncio.to_thread(routed_subnets), known
-            if known != before:
+            subnets, before = await asyncio.to_thread(routed_subnets), subnets
+            if subnets != before:
                 self._containers.engine_changed()
 
     async def _watch_engine(self) -> None:
@@ -175,10 +175,12 @@ class NetworkRecovery:
             return
         connected = _endpoints(inspected)
         for endpoint in await self._networks.endpoints(task):
-            found = connected.get(endpoint.network)
-            if not endpoint.is_overlay or (found is not None and _is_endpoint_of_task(found, task.id)):
+            connection = connected.get(endpoint.network)
+            if not endpoint.is_overlay or (
+                connection is not None and _is_endpoint_of_task(connection, task.id)
+            ):
                 continue
-            if found is not None:
+            if connection is not None:
                 await self._engine.call_on_container(
                     APIClient.disconnect_container_from_network, container.id, endpoint.network
                 )

@@ -102,8 +102,8 @@ class DockerRuntime(Containers):
             # The engine's own overlay driver works only in Docker's own swarm.
             if plugin.name != networks.OVERLAY or not self.networks.why_no_overlays
         ]
-        listed = await self.engine.call(APIClient.networks)
-        subnets = await self._subnets(listed)
+        network_entries = await self.engine.call(APIClient.networks)
+        subnets = await self._subnets(network_entries)
         overlay_key, worn_overlay_key = self.overlay_key_use()
         return pb.NodeDescription(
             hostname=self.hostname,
@@ -129,15 +129,15 @@ class DockerRuntime(Containers):
                 overlay_key=overlay_key,
                 worn_overlay_key=worn_overlay_key,
                 subnets=subnets,
-                config_networks=config_names(listed),
+                config_networks=config_names(network_entries),
             ),
         )
 
-    async def _subnets(self, listed: Sequence[Mapping[str, Any]]) -> list[str]:
+    async def _subnets(self, network_entries: Sequence[Mapping[str, Any]]) -> list[str]:
         """Returns the subnets that the host and its engine use; none on a node without overlay networks."""
         if self.networks.why_no_overlays:
             return []
-        return described_subnets(await asyncio.to_thread(routed_subnets), listed)
+        return described_subnets(await asyncio.to_thread(routed_subnets), network_entries)
 
     def _on_connected(self, is_connected: bool) -> None:
         super()._on_connected(is_connected)
@@ -155,8 +155,8 @@ class DockerRuntime(Containers):
 
         Only the task itself tells a renamed container from a copy. `remove_leftover` removes neither.
         """
-        found = {entry["Labels"].get(TASK_ID_LABEL, "") for entry in await self.engine.containers()}
-        return sorted(found - {""})
+        task_ids = {entry["Labels"].get(TASK_ID_LABEL, "") for entry in await self.engine.containers()}
+        return sorted(task_ids - {""})
 
     async def remove_leftover(self, task_id: str) -> None:
         """Stops the container with its own stop signal, then removes it. Raises EngineUnavailable."""

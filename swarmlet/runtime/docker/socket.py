@@ -43,9 +43,13 @@ class ApiSockets:
         desired = self.for_tasks if choice == "swarm" else self.engine
         if not desired.is_socket():
             return config
-        given = config["HostConfig"]["Mounts"]
-        mounts = [replacement for mount in given for replacement in self._redirected(mount, desired, given)]
-        if mounts != given and desired == self.for_tasks:
+        requested_mounts = config["HostConfig"]["Mounts"]
+        mounts = [
+            replacement
+            for mount in requested_mounts
+            for replacement in self._redirected(mount, desired, requested_mounts)
+        ]
+        if mounts != requested_mounts and desired == self.for_tasks:
             # Whoever could use the engine's socket in the container can use this one, and nobody else.
             engine = self.engine.stat()
             os.chown(desired, -1, engine.st_gid)
@@ -63,7 +67,7 @@ class ApiSockets:
                 return any(line.split()[3].endswith(removed) for line in mounts.splitlines())
         return False
 
-    def _redirected(self, mount: Json, desired: Path, given: list[Json]) -> list[Json]:
+    def _redirected(self, mount: Json, desired: Path, requested_mounts: list[Json]) -> list[Json]:
         """Returns the mounts that replace `mount`, so that a Docker socket in it becomes `desired`."""
         if mount.get("Type", "bind") != "bind":
             return [mount]
@@ -76,6 +80,6 @@ class ApiSockets:
             return [mount]
         inside = sorted(path.name for path in sockets if path.parent == source and path.is_socket())
         targets = [PurePosixPath(mount["Target"], name) for name in inside]
-        taken = {PurePosixPath(other["Target"]) for other in given}
+        taken = {PurePosixPath(other["Target"]) for other in requested_mounts}
         added = {"Type": "bind", "Source": str(desired), "ReadOnly": True}
         return [mount, *(added | {"Target": str(target)} for target in targets if target not in taken)]

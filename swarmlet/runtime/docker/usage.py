@@ -151,7 +151,7 @@ async def prune(
     engine: Engine,
     options: pb.PruneOptions,
     cleanup: ImageCleanup,
-    ended: EndedContainers,
+    ended_containers: EndedContainers,
 ) -> pb.NodePruned:
     """Removes stopped containers without a task, volumes, large containers of ended tasks, and images."""
     by_label = {"label": list(options.labels)} if options.labels else {}
@@ -163,8 +163,8 @@ async def prune(
     if options.volumes:
         await _prune_volumes(engine, options, pruned)
     # After the volumes, so that those of these containers still count as used.
-    for container in await ended.largest_first():
-        if _matches_prune_filters(container.listed, options) and await ended.remove(container):
+    for container in await ended_containers.largest_first():
+        if _matches_prune_filters(container.listed, options) and await ended_containers.remove(container):
             pruned.containers.append(container.listed["Id"])
             pruned.reclaimed_bytes += container.size_bytes
     dangling = ["false" if options.all_images else "true"]
@@ -214,10 +214,10 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
 async def _writable_bytes(engine: Engine, container_id: str) -> int:
     """Returns the size of the container's writable layer; 0 if the engine cannot measure it."""
     with suppress(EngineRefused):
-        listed = await engine.call_long(
+        entries = await engine.call_long(
             APIClient.containers, all=True, size=True, filters={"id": container_id}
         )
-        return sum(max(0, entry.get("SizeRw", 0)) for entry in listed)
+        return sum(max(0, entry.get("SizeRw", 0)) for entry in entries)
     return 0
 
 

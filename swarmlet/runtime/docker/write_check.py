@@ -141,12 +141,12 @@ def try_writing(directory: str) -> int:
 def _error_by_statistics(directory: str) -> int:
     """Predicts the errno of a write from `statvfs`, for a daemon that is not root; 0 if it would succeed."""
     try:
-        found = os.statvfs(directory)
+        statistics = os.statvfs(directory)
     except OSError as error:
         return error.errno or 0
-    if found.f_flag & os.ST_RDONLY:
+    if statistics.f_flag & os.ST_RDONLY:
         return errno.EROFS
     # Some file systems count no inodes, or no blocks.
-    lacks_blocks = found.f_blocks > 0 and found.f_bfree * found.f_frsize < WRITE_BYTES
-    lacks_inodes = found.f_files > 0 and found.f_ffree == 0
+    lacks_blocks = statistics.f_blocks > 0 and statistics.f_bfree * statistics.f_frsize < WRITE_BYTES
+    lacks_inodes = statistics.f_files > 0 and statistics.f_ffree == 0
     return errno.ENOSPC if lacks_blocks or lacks_inodes else 0

@@ -205,8 +205,8 @@ class _NotExecutable(TaskRejected):
 def _executable(name: str, path: str, directory: Path) -> str:
     """Resolves a command through `path`, or checks it relative to `directory`. Raises TaskRejected."""
     if "/" not in name:
-        if found := shutil.which(name, path=path):
-            return found
+        if executable := shutil.which(name, path=path):
+            return executable
         raise TaskRejected(f'exec: "{name}": executable file not found in $PATH')
     file = directory / name
     try:

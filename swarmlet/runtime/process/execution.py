@@ -82,11 +82,11 @@ class _Streams:
                 file.close()
         self._input = None
 
-    async def _pump_output(self, ended: Callable[[], Awaitable[object]]) -> None:
-        """Passes the output on until the process has `ended`."""
+    async def _pump_output(self, until_ended: Callable[[], Awaitable[object]]) -> None:
+        """Passes the output on until the process has `until_ended`."""
         copies = [asyncio.create_task(self._copy(*output)) for output in self._outputs.items()]
         try:
-            await ended()
+            await until_ended()
             self._mark_ended()
             # Processes that it started may hold its output open for ever: only what is there already is read.
             await asyncio.gather(*copies)
@@ -307,8 +307,8 @@ def _start(program: Program, spec: pb.ExecSpec) -> _Started:
         started = _Started(process, {pb.LOG_STREAM_STDOUT: terminal}, terminal)
     else:
         pipe = subprocess.PIPE
-        given = {"stdin": pipe} if spec.stdin else {}
-        process = program.start(script, words, bufsize=0, stdout=pipe, stderr=pipe, **given)
+        stdin_option = {"stdin": pipe} if spec.stdin else {}
+        process = program.start(script, words, bufsize=0, stdout=pipe, stderr=pipe, **stdin_option)
         outputs = {pb.LOG_STREAM_STDOUT: process.stdout, pb.LOG_STREAM_STDERR: process.stderr}
         started = _Started(process, outputs, process.stdin)  # type: ignore[arg-type]
     for file in (started.input, *started.outputs.values()):

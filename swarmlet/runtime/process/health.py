@@ -43,14 +43,14 @@ class HealthCheck:
         if not words:
             raise TaskRejected(f"health check {kind} has no command")
         config = with_early_checks(config, pb.HealthConfig())
-        given: dict[str, Any] = {
+        settings: dict[str, Any] = {
             "interval_seconds": config.interval_ns / 1e9,
             "timeout_seconds": config.timeout_ns / 1e9,
             "start_period_seconds": config.start_period_ns / 1e9,
             "start_interval_seconds": config.start_interval_ns / 1e9,
             "retries": config.retries,
         }
-        return HealthCheck(tuple(words), **{name: value for name, value in given.items() if value})
+        return HealthCheck(tuple(words), **{name: value for name, value in settings.items() if value})
 
 
 def early_check_of(config: pb.HealthConfig) -> EarlyCheck | None:

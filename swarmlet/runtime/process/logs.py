@@ -177,10 +177,10 @@ async def read_logs(
     options: pb.LogOptions,
     *,
     clock: LogClock,
-    ended: asyncio.Event,
+    has_ended: asyncio.Event,
     executor: Executor,
 ) -> AsyncIterator[LogRecord]:
-    """The lines of a task, merged by time; with `follow`, until `ended` and everything was read.
+    """The lines of a task, merged by time; with `follow`, until `has_ended` and everything was read.
 
     If neither stdout nor stderr is requested, both are read.
     """
@@ -199,7 +199,7 @@ async def read_logs(
     if not options.follow:
         return
     while True:
-        was_ended = ended.is_set()
+        was_ended = has_ended.is_set()
         updates = itertools.chain.from_iterable(_read(file, until_eof=was_ended) for file in files)
         for record in await loop.run_in_executor(executor, list, updates):
             yield record
@@ -207,7 +207,7 @@ async def read_logs(
             return
         try:
             async with asyncio.timeout(_FOLLOW_SECONDS):
-                await ended.wait()
+                await has_ended.wait()
         except TimeoutError:
             continue
 

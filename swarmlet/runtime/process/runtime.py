@@ -288,8 +288,8 @@ class ProcessRuntime:
                 claim.unlink(missing_ok=True)
 
         await self.in_thread(remove)
-        for known in (self._programs, self._records, self._clocks):
-            known.pop(task_id, None)
+        for by_task in (self._programs, self._records, self._clocks):
+            by_task.pop(task_id, None)
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self.executor, function)
@@ -412,15 +412,17 @@ class ProcessController(Controller):
             return []
         endpoint = self._task.endpoint
         ports = endpoint.ports or endpoint.spec.ports
-        found: dict[tuple[int, int], pb.EndpointAddress] = {}
+        addresses_by_port: dict[tuple[int, int], pb.EndpointAddress] = {}
         for port in ports:
             if port.protocol in _DIALLABLE:
-                address = found.setdefault((port.protocol, port.target_port), pb.EndpointAddress())
+                address = addresses_by_port.setdefault(
+                    (port.protocol, port.target_port), pb.EndpointAddress()
+                )
                 address.protocol, address.target_port = port.protocol, port.target_port
                 address.address, address.port = record.address, port.target_port
                 if port.publish_mode == pb.PUBLISH_MODE_HOST:
                     address.host_ports.append(port)
-        return [found[key] for key in sorted(found)]
+        return [addresses_by_port[key] for key in sorted(addresses_by_port)]
 
     def network_namespace(self) -> Path | None:
         return OWN_NAMESPACE
@@ -433,15 +435,15 @@ class ProcessController(Controller):
             await first_of(self._begun.wait(), self._stopping.wait())
         program = self._runtime.program(self._task.id)
         if program is None:
-            ended = asyncio.Event()
-            ended.set()
+            has_ended = asyncio.Event()
+            has_ended.set()
         else:
-            ended = program.ended
+            has_ended = program.ended
         records = read_logs(
             self._directory,
             options,
             clock=self._runtime.clock(self._task.id),
-            ended=ended,
+            has_ended=has_ended,
             executor=self._runtime.executor,
         )
         async for record in records:
@@ -490,8 +492,8 @@ class ProcessController(Controller):
                 self._runtime.in_thread(lambda: self._runtime.plan(self._task, self._resources))
             )
         except OSError as error:
-            why = f"{error.strerror or error}{(error.filename and f': {error.filename}') or ''}"
-            raise TaskFailed(f"cannot prepare the task on node {self._runtime.hostname}: {why}") from error
+            reason = f"{error.strerror or error}{(error.filename and f': {error.filename}') or ''}"
+            raise TaskFailed(f"cannot prepare the task on node {self._runtime.hostname}: {reason}") from error
         self._plan = plan
         return plan
 

@@ -119,10 +119,10 @@ class Program:
             lines.append(f"ulimit -H -n {_cap_rlimit(hard, _HARD_FILES_MAX)}")
         if renamed := self._renamed():
             # The values are not put into the shell's arguments, which every user of the machine may read.
-            given = " ".join(
+            assignments = " ".join(
                 f'{shlex.quote(f"{name}=")}"${substitute}"' for name, substitute in renamed.items()
             )
-            lines += [f'set -- env {given} "$@"', f"unset {' '.join(renamed.values())}"]
+            lines += [f'set -- env {assignments} "$@"', f"unset {' '.join(renamed.values())}"]
         return "".join(f"{line}\n" for line in lines)
 
     def start(self, script: str, words: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
@@ -194,8 +194,10 @@ class SupervisedProgram(ContainerState):
     @property
     def is_alive(self) -> bool:
         """Asks the kernel, since `ended` is set only after a scan of all processes, which may be slow."""
-        found = procfs.read_record(self._supervisor.pid) if super().is_alive else None
-        return found is not None and found == self._supervisor and found.state != "Z"
+        process_record = procfs.read_record(self._supervisor.pid) if super().is_alive else None
+        return (
+            process_record is not None and process_record == self._supervisor and process_record.state != "Z"
+        )
 
     def watch(self, table: ProcessTable) -> None:
         """Starts a background task that waits for the program's end and records its exit code."""
@@ -310,7 +312,7 @@ async def run_briefly(
 
     `output` gets the end of what it writes.
     """
-    kept = bytearray() if output is None else output
+    output_tail = bytearray() if output is None else output
 
     def spawn() -> subprocess.Popen[bytes]:
         user = program.credentials
@@ -330,7 +332,7 @@ async def run_briefly(
         with contextlib.suppress(BlockingIOError):
             if not (chunk := os.read(pipe.fileno(), _PIPE_BYTES)):
                 loop.remove_reader(pipe.fileno())
-            kept[:] = (kept + chunk)[-_OUTPUT_BYTES_MAX:]
+            output_tail[:] = (output_tail + chunk)[-_OUTPUT_BYTES_MAX:]
 
     loop = asyncio.get_running_loop()
     try:

@@ -185,8 +185,8 @@ class BlockingChannel:
             with self._connect(timeout) as connection:
                 connection.begin(path, b"", timeout, metadata, is_streaming=True)
                 # A refusal may come before the last request.
-                wanted = takewhile(lambda _: connection.is_open(), requests)
-                connection.upload(map(request_serializer, wanted))
+                pending_requests = takewhile(lambda _: connection.is_open(), requests)
+                connection.upload(map(request_serializer, pending_requests))
                 return response_deserializer(connection.answer())
 
         return call
@@ -371,7 +371,7 @@ class Connection:
         """
         if self._deadline is None:
             return None
-        left = self._deadline - time.monotonic()
-        if left <= 0:
+        remaining_seconds = self._deadline - time.monotonic()
+        if remaining_seconds <= 0:
             raise CallFailed(StatusCode.DEADLINE_EXCEEDED, DEADLINE)
-        return left
+        return remaining_seconds

@@ -221,35 +221,37 @@ def _tokens(template: str, start: int, body: str) -> Iterator[_Token]:
         if match is None or match.lastgroup is None:
             rest = body[position:].strip()
             raise _Location(template, start + position).error(f"unexpected {rest[:1]!r} in command")
-        place = _Location(template, start + match.start(match.lastgroup))
-        yield _Token(match.lastgroup, match[match.lastgroup], place)
+        location = _Location(template, start + match.start(match.lastgroup))
+        yield _Token(match.lastgroup, match[match.lastgroup], location)
         position = match.end()
 
 
-def _parse_action(tokens: list[_Token], stack: list[_Block], functions: Functions, place: _Location) -> None:
+def _parse_action(
+    tokens: list[_Token], stack: list[_Block], functions: Functions, location: _Location
+) -> None:
     """Parses one `{{...}}` action: opens, continues or closes a block on the stack, or adds a node."""
     if len(stack) > _NESTING_MAX:
-        raise place.error("nested too deep")
+        raise location.error("nested too deep")
     keyword = tokens[0].text if tokens and tokens[0].text in _KEYWORDS else ""
     if keyword == "end":
         if len(stack) == 1:
-            raise place.error("unexpected {{end}}")
+            raise location.error("unexpected {{end}}")
         block = stack.pop()
         stack[-1].add(_block_node(block))
         if block.chained:
-            _parse_action(tokens, stack, functions, place)
+            _parse_action(tokens, stack, functions, location)
     elif keyword == "else":
         if len(stack) == 1 or stack[-1].in_else:
-            raise place.error("unexpected {{else}}")
+            raise location.error("unexpected {{else}}")
         stack[-1].in_else = True
         if len(tokens) > 1:
-            block = _open_block(tokens[1:], functions, place)
+            block = _open_block(tokens[1:], functions, location)
             block.chained = True
             stack.append(block)
     elif keyword:
-        stack.append(_open_block(tokens, functions, place))
+        stack.append(_open_block(tokens, functions, location))
     else:
-        names, expression = _Parser(tokens, functions, place).pipeline()
+        names, expression = _Parser(tokens, functions, location).pipeline()
         if not names:
             stack[-1].add(lambda scope: go_text(expression(scope)))
         else:
@@ -257,8 +259,8 @@ def _parse_action(tokens: list[_Token], stack: list[_Block], functions: Function
             stack[-1].add(_set_node(names[-1], expression, is_new=is_new))
 
 
-def _open_block(tokens: list[_Token], functions: Functions, place: _Location) -> _Block:
-    names, condition = _Parser(tokens[1:], functions, place).pipeline()
+def _open_block(tokens: list[_Token], functions: Functions, location: _Location) -> _Block:
+    names, condition = _Parser(tokens[1:], functions, location).pipeline()
     return _Block(tokens[0].text, condition, names)
 
 
@@ -313,11 +315,11 @@ def _render_range(block: _Block, value: Any, scope: _Scope) -> str:
 class _Parser:
     """Reads the tokens of one action."""
 
-    def __init__(self, tokens: list[_Token], functions: Functions, place: _Location) -> None:
+    def __init__(self, tokens: list[_Token], functions: Functions, location: _Location) -> None:
         self._tokens = [*tokens, _END]
         self._functions = functions
         self._next = 0
-        self._place = place
+        self._location = location
 
     @property
     def _token(self) -> _Token:
@@ -356,18 +358,18 @@ class _Parser:
         """Parses a call or an operand. `piped` becomes a function's last argument."""
         token = self._token
         if token is _END:
-            raise self._place.error("missing value for command")
+            raise self._location.error("missing value for command")
         if token.kind == "word" and token.text not in _CONSTANTS:
             self._consume()
             if token.text not in self._functions:
-                raise self._place.error(f'function "{token.text}" not defined')
+                raise self._location.error(f'function "{token.text}" not defined')
             arguments = []
             while self._token is not _END and self._token.text not in ("|", ")"):
                 arguments.append(self._operand())
             return _call(token, [*arguments, piped] if piped else arguments)
         operand = self._operand()
         if piped is not None:
-            raise self._place.error("non executable command in pipeline")
+            raise self._location.error("non executable command in pipeline")
         if token.kind == "path" and self._token.kind == "string":
             return _call_method(token, operand, self._operand())
         return operand
@@ -386,7 +388,7 @@ class _Parser:
         if token.text == "(":
             inner = self._commands()
             if self._token.text != ")":
-                raise self._place.error("unclosed left paren")
+                raise self._location.error("unclosed left paren")
             self._consume()
             return _fields_of(inner, self._consume()) if self._token.kind == "fields" else inner
         if token.kind == "word" and token.text in _CONSTANTS:
@@ -396,7 +398,7 @@ class _Parser:
         raise self._unexpected(token)
 
     def _unexpected(self, token: _Token) -> TemplateError:
-        return self._place.error(f'unexpected "{token.text}" in command')
+        return self._location.error(f'unexpected "{token.text}" in command')
 
 
 def _call(token: _Token, arguments: list[Expression]) -> Expression:
@@ -426,11 +428,11 @@ def _call_method(token: _Token, method: Expression, argument: Expression) -> Exp
     """Returns an expression that calls a `Method` with one argument."""
 
     def call(scope: _Scope) -> Any:
-        found = method(scope)
-        if not isinstance(found, Method):
+        callee = method(scope)
+        if not isinstance(callee, Method):
             name = token.text.rpartition(".")[2]
             raise token.error(f"{name} is not a method but has arguments")
-        return found.call(argument(scope))
+        return callee.call(argument(scope))
 
     return call
 

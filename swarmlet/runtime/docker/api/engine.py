@@ -204,8 +204,8 @@ class Engine:
 
     async def list_entry(self, container: str) -> Json:
         """The container's entry in the engine's list, which also has damaged ones; empty if it is gone."""
-        listed = await self.call(APIClient.containers, all=True, filters={"id": container})
-        return dict(listed[0]) if listed else {}
+        entries = await self.call(APIClient.containers, all=True, filters={"id": container})
+        return dict(entries[0]) if entries else {}
 
     async def containers(self) -> list[Json]:
         """Every container with our labels, running or not, in the engine's short form."""

@@ -46,7 +46,7 @@ class ImageCleanup:
         self,
         engine: Engine,
         disk: EngineDisk,
-        ended: EndedContainers,
+        ended_containers: EndedContainers,
         *,
         owner: str,
         remove_task: Callable[[str], Awaitable[None]],
@@ -54,7 +54,7 @@ class ImageCleanup:
     ) -> None:
         self._engine = engine
         self._disk = disk
-        self._ended = ended
+        self._ended_containers = ended_containers
         self._owner = owner
         self._remove_task = remove_task
         self._tasks = tasks
@@ -92,7 +92,7 @@ class ImageCleanup:
                 await self.clean()
                 if self._disk.report(await self._disk.measure()):
                     disk_changed()
-                if await self._disk.name_largest(self._ended.largest_service):
+                if await self._disk.name_largest(self._ended_containers.largest_service):
                     disk_changed()
             except SwarmletError as error:
                 _log.debug("cannot check the engine's disk", error=str(error))
@@ -219,7 +219,7 @@ class ImageCleanup:
 
     def task_ended(self, task_id: str, image_id: str) -> None:
         """Marks the task's container as removable, and its image as just used."""
-        self._ended.task_ids.add(task_id)
+        self._ended_containers.task_ids.add(task_id)
         if self._disk.fault:
             self._wake.set()
         self._records.used(image_id)
@@ -247,10 +247,10 @@ class ImageCleanup:
     async def _remove_ended_down_to(self, percent: int) -> bool:
         """Removes ended containers until disk usage is down to `percent`. Returns whether it removed any."""
         has_removed = False
-        for container in await self._ended.largest_first():
+        for container in await self._ended_containers.largest_first():
             if self._records.settings.disabled or not await self._is_disk_above(percent):
                 break
-            has_removed |= await self._ended.remove(container)
+            has_removed |= await self._ended_containers.remove(container)
         return has_removed
 
     async def _clean_down_to(self, percent: int, *, with_ended_tasks: bool) -> None:
@@ -291,7 +291,7 @@ class ImageCleanup:
             labels = container.get("Labels") or {}
             task_id = task_id_of(container) if labels.get(OWNER_LABEL) == self._owner else ""
             service_ids.add(labels.get(SERVICE_ID_LABEL, ""))
-            if with_ended_tasks and task_id in self._ended.task_ids:
+            if with_ended_tasks and task_id in self._ended_containers.task_ids:
                 holders.setdefault(container["ImageID"], []).append(task_id)
             else:
                 needed.add(container["ImageID"])
@@ -316,15 +316,15 @@ class ImageCleanup:
 
     async def _forget(self) -> None:
         """Drops the records of images and services that no longer exist on the engine."""
-        known = set(self._records.pulled)
-        if not known and not self._records.services:
+        recorded_images = set(self._records.pulled)
+        if not recorded_images and not self._records.services:
             return
         current = await self._engine.call(APIClient.images, quiet=True, all=True)
         service_ids = {task.service_id for task in self._tasks.values()}
         service_ids.update(
             container["Labels"].get(SERVICE_ID_LABEL, "") for container in await self._engine.containers()
         )
-        self._records.keep_only({*current, *(self._records.pulled.keys() - known)}, service_ids)
+        self._records.keep_only({*current, *(self._records.pulled.keys() - recorded_images)}, service_ids)
 
     async def _is_disk_above(self, percent: int) -> bool:
         disk = await self._disk.measure_images()

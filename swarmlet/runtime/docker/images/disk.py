@@ -79,11 +79,14 @@ class EngineDisk:
     async def _measure(self, directory: str) -> pb.Disk | None:
         """Returns the size and free space of the directory's file system; None if it cannot be read."""
         try:
-            found = await asyncio.to_thread(os.statvfs, directory)
+            statistics = await asyncio.to_thread(os.statvfs, directory)
         except OSError as error:
             _log.debug("cannot measure the engine's disk", directory=directory, error=str(error))
             return None
-        disk = pb.Disk(size_bytes=found.f_blocks * found.f_frsize, free_bytes=found.f_bavail * found.f_frsize)
+        disk = pb.Disk(
+            size_bytes=statistics.f_blocks * statistics.f_frsize,
+            free_bytes=statistics.f_bavail * statistics.f_frsize,
+        )
         # A disk that hovers around the limit stays nearly full.
         margin = REPORT_STEP_PERCENT if self.reported is not None and self.reported.nearly_full else 0
         disk.nearly_full = used_percent(disk) >= NEARLY_FULL_PERCENT - margin

@@ -51,9 +51,9 @@ async def checked_archive(
             yield chunk
         await reader.read(len(padding(size_bytes)))
         yield padding(size_bytes)
-        found = f"sha256:{digest.hexdigest()}"
-        files[found] = LayerFile(found, size_bytes, path)
-        config = bytes(content) if found == expected.digest else config
+        actual_digest = f"sha256:{digest.hexdigest()}"
+        files[actual_digest] = LayerFile(actual_digest, size_bytes, path)
+        config = bytes(content) if actual_digest == expected.digest else config
     if not config:
         raise ImageMismatch("its configuration is not the one that was pushed")
     diff_ids = json.loads(config)["rootfs"].get("diff_ids") or []
@@ -75,8 +75,8 @@ async def _next_size(reader: _Reader) -> int | None:
         if entry.type != tarfile.XHDTYPE or entry.size > tarfile.BLOCKSIZE:
             return size_bytes or entry.size
         # From 8 GiB on, the size is in such an extended header.
-        found = re.search(rb" size=(\d+)\n", await reader.read(entry.size + len(padding(entry.size))))
-        size_bytes = int(found[1]) if found else None
+        match = re.search(rb" size=(\d+)\n", await reader.read(entry.size + len(padding(entry.size))))
+        size_bytes = int(match[1]) if match else None
     return None
 
 

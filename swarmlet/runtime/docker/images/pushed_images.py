@@ -140,11 +140,13 @@ class PushedImages:
         containerd keeps pulled layers compressed, under other digests. An image that was loaded on top of
         those would run, but could not be copied to other nodes; so only pushed images count there.
         """
-        listed = await self._engine.call_long(APIClient.images)
+        image_entries = await self._engine.call_long(APIClient.images)
         if uses_containerd(await self._engine.call(APIClient.info)):
-            listed = [entry for entry in listed if any(map(is_pushed, entry.get("RepoTags") or ()))]
+            image_entries = [
+                entry for entry in image_entries if any(map(is_pushed, entry.get("RepoTags") or ()))
+            ]
         layers = {}
-        for image_id in (entry["Id"] for entry in listed):
+        for image_id in (entry["Id"] for entry in image_entries):
             if image_id in self._layers:
                 layers[image_id] = self._layers[image_id]
                 continue
@@ -201,17 +203,19 @@ class PushedImages:
         return is_listed and (name not in self._loading or name in (self._names or ()))
 
     async def _list_pushed_tags(self) -> list[str]:
-        listed = await self._engine.call_long(APIClient.images)
-        return sorted({tag for entry in listed for tag in entry.get("RepoTags") or () if is_pushed(tag)})
+        image_entries = await self._engine.call_long(APIClient.images)
+        return sorted(
+            {tag for entry in image_entries for tag in entry.get("RepoTags") or () if is_pushed(tag)}
+        )
 
     async def _refresh(self) -> None:
         """Lists the pushed images again, wakes the tasks that wait for them, and reports a change."""
         async with self._listing:
             before = self._names
             incomplete = set(self._loading)
-            listed = await self._list_pushed_tags()
+            tags = await self._list_pushed_tags()
             incomplete = (incomplete | self._loading.keys()) - set(before or ())
-            self._names = [name for name in listed if name not in incomplete][:IMAGES_MAX]
+            self._names = [name for name in tags if name not in incomplete][:IMAGES_MAX]
         for name in set(self._waiters.values()).intersection(self._names):
             self._wake(name, "")
         if self._names != (before or []) and self._changed is not None:

@@ -22,9 +22,9 @@ NAMES_MAX = 256
 """The most names that a node's description lists."""
 
 
-def config_names(listed: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Returns the names of the config-only networks among `listed`, for the node's description."""
-    return sorted(entry["Name"] for entry in listed if entry.get("ConfigOnly"))[:NAMES_MAX]
+def config_names(entries: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Returns the names of the config-only networks among `entries`, for the node's description."""
+    return sorted(entry["Name"] for entry in entries if entry.get("ConfigOnly"))[:NAMES_MAX]
 
 
 async def list_config_networks(engine: Engine) -> list[pb.Network]:

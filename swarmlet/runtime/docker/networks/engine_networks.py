@@ -140,8 +140,8 @@ class EngineNetworks:
     def address_to_hide(self, task: pb.Task) -> str:
         """The address on the ingress network of a task that is on others too; empty if there is none."""
         needed = self._needed(task)
-        found = (_address(attachment, 4) for attachment in needed if attachment.network.spec.ingress)
-        return next(found, "") if len(needed) > 1 else ""
+        addresses = (_address(attachment, 4) for attachment in needed if attachment.network.spec.ingress)
+        return next(addresses, "") if len(needed) > 1 else ""
 
     async def endpoints(self, task: pb.Task) -> list[NetworkEndpoint]:
         """Returns the task's endpoints, and creates missing networks.
@@ -177,14 +177,14 @@ class EngineNetworks:
         if self.why_no_overlays:
             return
         async with self._removing_former:
-            listed = await self._engine.call(APIClient.networks, filters={"label": [NETWORK_LABEL]})
-            overlays = (entry for entry in listed if entry.get("Driver") == networks.ENGINE_DRIVER)
+            entries = await self._engine.call(APIClient.networks, filters={"label": [NETWORK_LABEL]})
+            overlays = (entry for entry in entries if entry.get("Driver") == networks.ENGINE_DRIVER)
             for owner in {_owner_of(entry) for entry in overlays} - {self._owner, ""}:
                 filters = {"label": [f"{OWNER_LABEL}={owner}"]}
                 labelled = await self._engine.call(APIClient.containers, all=True, filters=filters)
                 tasks = filter(task_id_of, labelled)
                 await asyncio.gather(*(self._remove_container(task["Id"]) for task in tasks))
-                for entry in listed:
+                for entry in entries:
                     if _owner_of(entry) == owner:
                         await self._evict(entry)
                 _log.info("removed the tasks and networks of an earlier node on this host", node=owner)
@@ -211,16 +211,16 @@ class EngineNetworks:
 
     async def overlay_ids(self) -> set[str]:
         """Returns the ids of the swarm's overlay networks that this node has on the engine."""
-        found = await self._labelled(NETWORK_LABEL)
+        entries = await self._labelled(NETWORK_LABEL)
         return {
-            entry["Labels"][NETWORK_LABEL] for entry in found if entry["Driver"] == networks.ENGINE_DRIVER
+            entry["Labels"][NETWORK_LABEL] for entry in entries if entry["Driver"] == networks.ENGINE_DRIVER
         }
 
     async def offered_ids(self) -> dict[str, str]:
         """The engine's names and ids of the `offered` networks that it has."""
-        found = await self._labelled(NETWORK_LABEL)
+        entries = await self._labelled(NETWORK_LABEL)
         return {
-            entry["Name"]: entry["Id"] for entry in found if entry["Labels"][NETWORK_LABEL] in self.offered
+            entry["Name"]: entry["Id"] for entry in entries if entry["Labels"][NETWORK_LABEL] in self.offered
         }
 
     async def _release(self, network_id: str, task_id: str = "") -> None:
@@ -239,10 +239,12 @@ class EngineNetworks:
         False if it cannot be replaced yet, because it is in use.
         """
         async with self._locks[network.id]:
-            found = await self._current_entry(network)
-            if found is not None:
-                same_families = bool(found.get("EnableIPv6")) == _has_ipv6(network)
-                if same_families and (_has_ipam(found) or _range_of(found) == _ip_range(network)):
+            network_entry = await self._current_entry(network)
+            if network_entry is not None:
+                same_families = bool(network_entry.get("EnableIPv6")) == _has_ipv6(network)
+                if same_families and (
+                    _has_ipam(network_entry) or _range_of(network_entry) == _ip_range(network)
+                ):
                     return True
                 if self._users.get(network.id) or not await self._remove(network.id):
                     return False
@@ -254,11 +256,13 @@ class EngineNetworks:
 
         First removes a network that should have the IPAM driver but predates it, if nothing runs on it.
         """
-        found = await self._entry(network.id)
-        if found is None or _has_ipam(found) or not self._uses_ipam(network):
-            return found
-        is_gone = not await self._containers_on(found["Name"]) and await self._remove_entry(found)
-        return None if is_gone else found
+        network_entry = await self._entry(network.id)
+        if network_entry is None or _has_ipam(network_entry) or not self._uses_ipam(network):
+            return network_entry
+        is_gone = not await self._containers_on(network_entry["Name"]) and await self._remove_entry(
+            network_entry
+        )
+        return None if is_gone else network_entry
 
     def _uses_ipam(self, network: pb.Network) -> bool:
         """Whether the daemon's IPAM driver should assign addresses on this network."""
@@ -272,8 +276,8 @@ class EngineNetworks:
 
     async def on_network(self, network_id: str) -> Json:
         """The engine's containers on the network, by id."""
-        found = await self._entry(network_id)
-        return {} if found is None else await self._containers_on(found["Name"])
+        network_entry = await self._entry(network_id)
+        return {} if network_entry is None else await self._containers_on(network_entry["Name"])
 
     async def connect(self, container: str, endpoints: Sequence[NetworkEndpoint]) -> None:
         """Adds the missing networks to a container that has not been started yet."""
@@ -291,8 +295,8 @@ class EngineNetworks:
         return str(entry.get("IPv4Address", "")).partition("/")[0]
 
     async def _containers_on(self, name: str) -> Json:
-        found = await self._engine.find(APIClient.inspect_network, name) or {}
-        return found.get("Containers") or {}
+        description = await self._engine.find(APIClient.inspect_network, name) or {}
+        return description.get("Containers") or {}
 
     async def _endpoint(self, task: pb.Task, attachment: pb.NetworkAttachment) -> NetworkEndpoint:
         """Returns the container's endpoint settings for one attachment, and creates the network if needed."""
@@ -308,8 +312,8 @@ class EngineNetworks:
         if networks.is_encrypted(network) and self.why_no_encryption:
             raise TaskRejected(f"network {network.spec.name} is encrypted: {self.why_no_encryption}")
         async with self._locks[network.id]:
-            found = await self._current_entry(network)
-            name = str(found["Name"]) if found is not None else await self._create(network)
+            network_entry = await self._current_entry(network)
+            name = str(network_entry["Name"]) if network_entry is not None else await self._create(network)
         if networks.is_node_local(network):
             settings: Json = {
                 "Aliases": list(attachment.aliases),
@@ -331,14 +335,14 @@ class EngineNetworks:
             raise TaskRejected("the task has no IPv4 address on its network")
         ipv6_address = _address(attachment, 6)
         # A network that the engine created before it had IPv6 has none until its last task is gone.
-        if ipv6_address and (found is None or found.get("EnableIPv6")):
+        if ipv6_address and (network_entry is None or network_entry.get("EnableIPv6")):
             addresses["IPv6Address"] = ipv6_address
         return NetworkEndpoint(name, {"IPAMConfig": addresses, "DriverOpts": options}, is_overlay=True)
 
     async def _entry(self, network_id: str) -> Json | None:
         """The network in the engine's list; None if it is not there."""
-        found = await self._labelled(f"{NETWORK_LABEL}={network_id}")
-        return found[0] if found else None
+        entries = await self._labelled(f"{NETWORK_LABEL}={network_id}")
+        return entries[0] if entries else None
 
     async def _labelled(self, label: str) -> list[Json]:
         """Lists this node's networks on the engine that have the label."""
@@ -406,16 +410,18 @@ class EngineNetworks:
 
     async def _remove(self, network_id: str) -> bool:
         """Removes the network from the engine; returns whether it is gone."""
-        found = await self._entry(network_id)
-        return found is None or await self._remove_entry(found)
+        network_entry = await self._entry(network_id)
+        return network_entry is None or await self._remove_entry(network_entry)
 
-    async def _remove_entry(self, found: Json) -> bool:
+    async def _remove_entry(self, network_entry: Json) -> bool:
         """Removes a listed network from the engine; returns whether it is gone."""
         try:
-            await retry_server_errors(lambda: self._engine.call(APIClient.remove_network, found["Name"]))
+            await retry_server_errors(
+                lambda: self._engine.call(APIClient.remove_network, network_entry["Name"])
+            )
         except EngineRefused as error:
             # A user's container is on it, or it is already gone.
-            _log.info("network not removed", network=found["Name"], reason=str(error))
+            _log.info("network not removed", network=network_entry["Name"], reason=str(error))
             return error.status == 404
         return True
 
@@ -497,5 +503,5 @@ def _range_of(entry: Json) -> str:
 
 def _address(attachment: pb.NetworkAttachment, version: int) -> str:
     """The address of this IP version; empty if there is none."""
-    found = (text for text in attachment.addresses if (":" in text) == (version == 6))
-    return next(found, "").partition("/")[0]
+    addresses = (text for text in attachment.addresses if (":" in text) == (version == 6))
+    return next(addresses, "").partition("/")[0]

@@ -52,15 +52,17 @@ class StandaloneNetworks:
         self.names_missing: Callable[[], None] = lambda: None
         """Called when `named` should be called again."""
 
-    def offer(self, known: Mapping[str, pb.Network]) -> None:
-        """Sets the networks that standalone containers may join: the attachable ones among `known`.
+    def offer(self, networks_by_id: Mapping[str, pb.Network]) -> None:
+        """Sets the networks that standalone containers may join: the attachable ones among `networks_by_id`.
 
         They are created, and others removed, in the background.
         """
         offered = {
-            network.id: network for network in known.values() if networks.takes_standalone_containers(network)
+            network.id: network
+            for network in networks_by_id.values()
+            if networks.takes_standalone_containers(network)
         }
-        self._for_tasks = known.keys() - offered.keys()
+        self._for_tasks = networks_by_id.keys() - offered.keys()
         if self._networks.why_no_overlays or (
             self._reconciler is not None and offered == self._networks.offered
         ):
@@ -168,17 +170,19 @@ class StandaloneNetworks:
                 endpoint.get("Name"),
             ):
                 continue
-            found = pb.Guest()
-            found.CopyFrom(standalone)
-            found.name = str(endpoint.get("Name") or standalone.name)
+            named_container = pb.Guest()
+            named_container.CopyFrom(standalone)
+            named_container.name = str(endpoint.get("Name") or standalone.name)
             # While a container is being connected, the engine lists its endpoint as "ep-ID" instead.
             inspected = None if container_id.startswith("ep-") else await self._engine.inspect(container_id)
             if inspected is not None:
-                found.container_id = container_id
-                found.name = str(inspected.get("Name", "")).removeprefix("/") or found.name
-                del found.aliases[:]
-                found.aliases.extend(_aliases(inspected, found.endpoint_id))
-            by_endpoint[found.endpoint_id] = found
+                named_container.container_id = container_id
+                named_container.name = (
+                    str(inspected.get("Name", "")).removeprefix("/") or named_container.name
+                )
+                del named_container.aliases[:]
+                named_container.aliases.extend(_aliases(inspected, named_container.endpoint_id))
+            by_endpoint[named_container.endpoint_id] = named_container
 
 
 def _aliases(inspected: Mapping[str, Any], endpoint_id: str) -> list[str]:
@@ -186,4 +190,4 @@ def _aliases(inspected: Mapping[str, Any], endpoint_id: str) -> list[str]:
     endpoints = [endpoint for endpoint in settings.values() if endpoint.get("EndpointID") == endpoint_id]
     # From API 1.45 on, the container's hostname is only among the DNSNames.
     names = (endpoint.get(key) or () for endpoint in endpoints for key in ("Aliases", "DNSNames"))
-    return sorted({str(name) for listed in names for name in listed})
+    return sorted({str(name) for name_list in names for name in name_list})

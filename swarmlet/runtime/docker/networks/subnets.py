@@ -20,33 +20,36 @@ _ROUTES_BYTES_MAX = 1 << 16
 
 def routed_subnets() -> frozenset[IPv4Network]:
     """Where the host has routes to, besides the default route. Blocking."""
-    found = set()
+    subnets = set()
     with suppress(OSError), _ROUTES.open() as routes:
         for line in routes.readlines(_ROUTES_BYTES_MAX)[1:]:
             columns = line.split()
             address, mask = (int(columns[index], 16).to_bytes(4, sys.byteorder) for index in (1, 7))
             if length := int.from_bytes(mask).bit_count():
-                found.add(IPv4Network((address, length), strict=False))
-    return frozenset(found)
+                subnets.add(IPv4Network((address, length), strict=False))
+    return frozenset(subnets)
 
 
 def subnets_of(entry: Mapping[str, Any]) -> list[IPNetwork]:
     """Returns the subnets of a network in the engine's list."""
-    found = []
+    subnets = []
     for config in (entry.get("IPAM") or {}).get("Config") or ():
         with suppress(ValueError):
-            found.append(ip_network(config.get("Subnet") or "", strict=False))
-    return found
+            subnets.append(ip_network(config.get("Subnet") or "", strict=False))
+    return subnets
 
 
-def described_subnets(routed: Iterable[IPv4Network], listed: Iterable[Mapping[str, Any]]) -> list[str]:
+def described_subnets(routed: Iterable[IPv4Network], entries: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the subnets in use for the node's description, largest first.
 
-    `listed`: the engine's networks.
+    `entries`: the engine's networks.
     """
-    own = (entry for entry in listed if entry.get("Driver") != networks.ENGINE_DRIVER)
-    found = {*routed, *(subnet for entry in own for subnet in subnets_of(entry) if subnet.version == 4)}
+    engine_entries = (entry for entry in entries if entry.get("Driver") != networks.ENGINE_DRIVER)
+    subnets = {
+        *routed,
+        *(subnet for entry in engine_entries for subnet in subnets_of(entry) if subnet.version == 4),
+    }
     return [
         str(subnet)
-        for subnet in sorted(found, key=lambda subnet: (subnet.prefixlen, str(subnet)))[:SUBNETS_MAX]
+        for subnet in sorted(subnets, key=lambda subnet: (subnet.prefixlen, str(subnet)))[:SUBNETS_MAX]
     ]

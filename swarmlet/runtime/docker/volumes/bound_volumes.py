@@ -77,9 +77,15 @@ def _uses(container: Json, folder: Path) -> bool:
 
 
 def install(
-    filled: Json, volume: Json, folder: Path, kept: Json, mark: pb.VolumeMark, *, confirm: Callable[[], None]
+    filled: Json,
+    volume: Json,
+    folder: Path,
+    backup_volume: Json,
+    mark: pb.VolumeMark,
+    *,
+    confirm: Callable[[], None],
 ) -> None:
-    """Gives the volume's folder the data of `filled`, and its former data to `kept`. Raises OSError.
+    """Gives the volume's folder the data of `filled`, and its former data to `backup_volume`. Raises OSError.
 
     Can be repeated after an interruption at any point. `volume` is marked during the exchange, so no task
     uses it. `confirm` is called just before that: if it raises an error, the folder keeps its data.
@@ -93,8 +99,8 @@ def install(
     earlier_mark = read_mark(volume)
     if not copied.exists():
         try:
-            write_mark(kept, mark)
-            _copy_both(source, incoming, data_path(kept))
+            write_mark(backup_volume, mark)
+            _copy_both(source, incoming, data_path(backup_volume))
             # The mark comes first, so that no task starts after the confirmation.
             if earlier_mark is None:
                 write_mark(volume, mark)
@@ -104,8 +110,8 @@ def install(
             if (earlier_mark or mark).id == mark.id:
                 remove_mark(volume)
             shutil.rmtree(incoming, ignore_errors=True)
-            shutil.rmtree(data_path(kept), ignore_errors=True)
-            data_path(kept).mkdir(exist_ok=True)
+            shutil.rmtree(data_path(backup_volume), ignore_errors=True)
+            data_path(backup_volume).mkdir(exist_ok=True)
             raise
         replace_file(copied, [])
     if not emptied.exists():
@@ -131,14 +137,14 @@ def _note(filled: Json, mark: pb.VolumeMark, step: str) -> Path:
     return data_path(filled).with_name(f"swarmlet-{step}-{mark.id}")
 
 
-def _copy_both(source: Path, incoming: Path, kept: Path) -> None:
-    """Copies the folder of `incoming` to `kept`, and `source` to `incoming`."""
+def _copy_both(source: Path, incoming: Path, backup_directory: Path) -> None:
+    """Copies the folder of `incoming` to `backup_directory`, and `source` to `incoming`."""
     shutil.rmtree(incoming, ignore_errors=True)
-    _copy_if_room(incoming.parent, kept)
+    _copy_if_room(incoming.parent, backup_directory)
     _copy_if_room(source, incoming)
     # A backup has such a folder if it was made after an interrupted restore.
     shutil.rmtree(incoming / _INCOMING, ignore_errors=True)
-    _sync(kept)
+    _sync(backup_directory)
     _sync(incoming)
 
 

@@ -89,18 +89,20 @@ async def writers_of(engine: Engine, volume: str) -> list[Json]:
 
 async def containers_of(engine: Engine, volume: str) -> list[Json]:
     """Returns all containers that mount the volume, running or not."""
-    listed = await engine.call(APIClient.containers, all=True, filters={"volume": volume})
-    return await with_true_states(engine, listed)
+    entries = await engine.call(APIClient.containers, all=True, filters={"volume": volume})
+    return await with_true_states(engine, entries)
 
 
-async def with_true_states(engine: Engine, listed: Iterable[Json]) -> list[Json]:
+async def with_true_states(engine: Engine, entries: Iterable[Json]) -> list[Json]:
     """Returns the listed containers with their state from a fresh inspection; removed ones are dropped.
 
     The list shows what the engine has last saved. That is outdated for a moment after a container's end, and
     permanently if the disk was full then.
     """
-    inspected = [(entry, await engine.inspect(entry["Id"])) for entry in listed]
-    return [{**entry, "State": found["State"]["Status"]} for entry, found in inspected if found]
+    inspected = [(entry, await engine.inspect(entry["Id"])) for entry in entries]
+    return [
+        {**entry, "State": description["State"]["Status"]} for entry, description in inspected if description
+    ]
 
 
 def may_write(container: Json, name: str) -> bool:

@@ -104,15 +104,15 @@ class DataFolders:
         if not is_new and (mount.volume_options.no_copy or await asyncio.to_thread(has_entries, directory)):
             return
         root = (await self._confinement()).root_ids
-        found = await self._image_folder(container, mount.target)
+        image_folder = await self._image_folder(container, mount.target)
         owner = await self.owner_of(container)
         is_chosen = owner is not None and bool(mount.volume_options.labels.get(DATA_LABEL))
-        if found is not None and not is_chosen and (found.uid or (is_new and owner is None)):
-            owner = (root[0] + found.uid, root[1] + found.gid)
+        if image_folder is not None and not is_chosen and (image_folder.uid or (is_new and owner is None)):
+            owner = (root[0] + image_folder.uid, root[1] + image_folder.gid)
         if owner is not None:
             await asyncio.to_thread(folder.give_to, *owner)
-            if found is not None:
-                await asyncio.to_thread(directory.chmod, stat.S_IMODE(found.mode))
+            if image_folder is not None:
+                await asyncio.to_thread(directory.chmod, stat.S_IMODE(image_folder.mode))
 
     async def _image_folder(self, container: Mapping[str, Any], target: str) -> tarfile.TarInfo | None:
         """Returns the tar header (owner, mode) of the image's folder at `target`; None if there is none.
@@ -148,13 +148,13 @@ def inner_mounts(mounts: Sequence[pb.Mount], directories: Mapping[str, Path]) ->
     Empty unless the daemon runs as root.
     """
     by_target = {PurePosixPath(mount.target): mount for mount in mounts}
-    found = []
+    nested_mounts = []
     for target, mount in sorted(by_target.items()):
         outer = next((parent for parent in target.parents if parent in by_target), None)
         if INNER_LABEL in mount.volume_options.labels and outer and by_target[outer].source != mount.source:
             around = directories[by_target[outer].source]
-            found.append(InnerMount(directories[mount.source], around, target.relative_to(outer)))
-    return found if os.geteuid() == 0 else []
+            nested_mounts.append(InnerMount(directories[mount.source], around, target.relative_to(outer)))
+    return nested_mounts if os.geteuid() == 0 else []
 
 
 def _data_mounts(task: pb.Task) -> list[pb.Mount]:

@@ -70,10 +70,10 @@ class Inventory:
     async def refresh(self) -> None:
         """Lists the volumes again, also for changes without an engine event. Raises SwarmletError."""
         async with self._listing:
-            listed = await self._engine.call_long(APIClient.volumes)
+            response = await self._engine.call_long(APIClient.volumes)
             before = self._current
             mounted = {name for directories in self.mounted.values() for name in directories}
-            self._current = await asyncio.to_thread(self._build, listed.get("Volumes") or [], mounted)
+            self._current = await asyncio.to_thread(self._build, response.get("Volumes") or [], mounted)
             self._current.unwritten.extend(sorted(self._unwritten)[:FOLDERS_MAX])
         if self._is_listed is not None:
             self._is_listed.set()

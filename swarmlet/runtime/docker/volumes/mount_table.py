@@ -82,8 +82,8 @@ def _map_entries(text: str, point: str) -> Iterator[tuple[str, str]]:
         if key.startswith("/") and posixpath.normpath(key) != point:
             continue
         mount_point = point if key == "*" else posixpath.normpath(posixpath.join(point, key))
-        if given := _MAP_TYPE.search(options):
-            yield mount_point, given[1]
+        if type_match := _MAP_TYPE.search(options):
+            yield mount_point, type_match[1]
         else:
             # A location without a host is a local device or folder.
             yield mount_point, "" if location.startswith(":") or ":" not in location else "nfs"

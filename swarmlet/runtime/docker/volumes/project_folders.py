@@ -116,13 +116,13 @@ class ProjectFolders:
         directories = _directories(container) if task.spec.container_spec.mounts else {}
         mounts = [mount for mount in local_mounts(task.spec) if mount.source in directories]
         folders = list(filter(is_folder, mounts))
-        kept = self._kept_directory(task)
+        copies_directory = self._kept_directory(task)
         if directories:
             self._mounted[task.id] = directories
         inner = inner_mounts(mounts, directories)
         if mounts and not container["State"]["Running"]:
             await self.data.prepare(task, container, directories, inner)
-        if not (folders or inner or (mounts and kept is not None and kept.exists())):
+        if not (folders or inner or (mounts and copies_directory is not None and copies_directory.exists())):
             return
         is_written = any(not mount.read_only for mount in folders)
         owner = await self.data.owner_of(container) if is_written else None
@@ -142,7 +142,7 @@ class ProjectFolders:
                     mount.volume_options.labels.get(FILE_LABEL, ""),
                 )
             if not container["State"]["Running"]:
-                await run_to_completion(asyncio.to_thread(self._fill, mounts, directories, kept))
+                await run_to_completion(asyncio.to_thread(self._fill, mounts, directories, copies_directory))
         await self._refresh_inventory()
 
     async def release(self, task: pb.Task, container: Mapping[str, Any]) -> None:
@@ -193,12 +193,12 @@ class ProjectFolders:
     async def _remove_user(self, name: str, task_id: str) -> None:
         """Forgets a folder's user. If the folder had that task's files, it gets those of the next newest."""
         users = self._users[name]
-        ended = users.pop(task_id)
+        ended_user = users.pop(task_id)
         if not users:
             del self._users[name]
             return
         newest = max(users.values())
-        if ended > newest and ended.configs != newest.configs:
+        if ended_user > newest and ended_user.configs != newest.configs:
             try:
                 await asyncio.to_thread(self._write_newest_files, name)
             except OSError as error:
@@ -212,11 +212,13 @@ class ProjectFolders:
         if not stat.S_ISREG(file.lstat().st_mode):
             raise OSError(f"{file} is no regular file, and cannot be mounted at {target}: remove it")
 
-    def _fill(self, mounts: list[pb.Mount], directories: Mapping[str, Path], kept: Path | None) -> None:
+    def _fill(
+        self, mounts: list[pb.Mount], directories: Mapping[str, Path], copies_directory: Path | None
+    ) -> None:
         """Puts the project's files into the folders, and brings in data that a changed mount would hide.
 
         A new mount inside a folder covers what tasks have written at that place. And a task of an earlier
-        release has written to a directory of its own, which the node has `kept`.
+        release has written to a directory of its own, which the node has `copies_directory`.
         """
         for mount in filter(is_folder, mounts):
             self._write_newest_files(mount.source)
@@ -227,15 +229,15 @@ class ProjectFolders:
             folder = self._inventory.folder(directories[mount.source])
             target = PurePosixPath(mount.target)
             if name := mount.volume_options.labels.get(FILE_LABEL):
-                if kept is not None and not mount.read_only:
-                    folder_copies.hand_over_file(kept, mount.target, folder, name)
+                if copies_directory is not None and not mount.read_only:
+                    folder_copies.hand_over_file(copies_directory, mount.target, folder, name)
                 continue
             is_of_project = is_folder(mount) or DATA_LABEL in mount.volume_options.labels
             for outer in filter(is_folder, mounts) if is_of_project else ():
                 if PurePosixPath(outer.target) in target.parents and outer.source != mount.source:
                     folder.adopt(directories[outer.source], target.relative_to(outer.target))
-            if kept is not None and not mount.read_only:
-                for path in folder_copies.hand_over(kept, mount.target, folder):
+            if copies_directory is not None and not mount.read_only:
+                for path in folder_copies.hand_over(copies_directory, mount.target, folder):
                     _log.warning("kept files differ from the volume's", volume=mount.source, kept=str(path))
 
     def _write_newest_files(self, name: str) -> None:
@@ -251,19 +253,21 @@ class ProjectFolders:
     def _keep_copies(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Keeps what the task has written to its own directories and files, which are removed with it."""
         created = deepcopy(task.running_since)
-        kept = self._kept_directory(task)
+        copies_directory = self._kept_directory(task)
         if container:
             created.FromJsonString(container["Created"])
         unpacked_ns = range(task.created_at.ToNanoseconds() - _CLOCK_SLACK_NS, created.ToNanoseconds())
         for target in writable_copies(task.spec.container_spec) if created.seconds else ():
-            if (copy := self._files.copy_of(task, target)) is not None and kept is not None:
-                folder_copies.keep(copy, target, kept, unpacked_ns, set(_mount_points(container, target)))
+            if (copy := self._files.copy_of(task, target)) is not None and copies_directory is not None:
+                folder_copies.keep(
+                    copy, target, copies_directory, unpacked_ns, set(_mount_points(container, target))
+                )
         # A task that could not start must not displace what the last one has saved.
         has_run = container.get("State", {}).get("Status") != "created"
         for target in writable_configs(task.spec.container_spec) if has_run and not task.one_off else ():
             path = self._files.path_of(task, target)
-            if path is not None and path.is_file() and kept is not None and created.seconds:
-                folder_copies.keep_file(path, target, kept, created.ToNanoseconds())
+            if path is not None and path.is_file() and copies_directory is not None and created.seconds:
+                folder_copies.keep_file(path, target, copies_directory, created.ToNanoseconds())
 
     def _kept_directory(self, task: pb.Task) -> Path | None:
         """Returns the directory that keeps the files of the service's ended tasks; None without `on_disk`."""
@@ -280,8 +284,8 @@ def _record_deployment(directory: Path, task: pb.Task, configs: tuple[str, ...])
     deployments = {}
     with suppress(FileNotFoundError, ValueError):
         deployments = json.loads(path.read_bytes())
-    known, deployed_ns = deployments.get(task.service_name, (None, 0))
-    if known == list(configs):
+    deployed_configs, deployed_ns = deployments.get(task.service_name, (None, 0))
+    if deployed_configs == list(configs):
         return int(deployed_ns)
     if not task.one_off:
         deployments[task.service_name] = configs, task.created_at.ToNanoseconds()

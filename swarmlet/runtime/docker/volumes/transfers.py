@@ -85,8 +85,10 @@ class Transfers:
 
     async def remove_leftovers(self) -> None:
         """Removes what imports had written when the daemon or the host stopped. Raises SwarmletError."""
-        listed = await self._engine.call_long(APIClient.volumes, {"label": f"{STAGING_LABEL}={self._owner}"})
-        for volume in listed.get("Volumes") or ():
+        response = await self._engine.call_long(
+            APIClient.volumes, {"label": f"{STAGING_LABEL}={self._owner}"}
+        )
+        for volume in response.get("Volumes") or ():
             if volume["Name"] not in self._staging:
                 await self._engine.call_unless_done(APIClient.remove_volume, volume["Name"])
 
@@ -246,13 +248,13 @@ class Transfers:
         if volume["Driver"] == "local" and (device := bound_path(volume.get("Options") or {})):
             await self._install_bound(call.install, filled, volume, device, caller)
             return
-        kept = None
+        backup_volume = None
         if not volume_files.is_installed(filled, volume):
             # Whatever the volume has now is kept under another name, so that the restore can be undone.
             has_data = await asyncio.to_thread(volume_files.has_entries, volume_files.data_path(volume))
             if has_data:
-                kept = await self._engine.call(APIClient.create_volume, call.install.kept_as)
-        await asyncio.to_thread(volume_files.install, filled, volume, kept, call.install.mark)
+                backup_volume = await self._engine.call(APIClient.create_volume, call.install.kept_as)
+        await asyncio.to_thread(volume_files.install, filled, volume, backup_volume, call.install.mark)
 
     async def _volume_to_fill(self, call: pb.VolumeCall, filled: Json) -> Json:
         """Returns the volume as its next task would get it. Raises FailedPrecondition if that is rejected."""
@@ -303,21 +305,23 @@ class Transfers:
         # Once an exchange has begun, the entries may be the backup's own, and it has to be finished.
         has_begun = await asyncio.to_thread(bound_volumes.has_begun, filled, install.mark)
         if not has_begun and await asyncio.to_thread(volume_files.has_entries, folder):
-            listed = await self._engine.call_long(APIClient.volumes)
-            await asyncio.to_thread(bound_volumes.check_no_inner_volume, folder, listed.get("Volumes") or ())
-        kept = await self._engine.call(APIClient.create_volume, install.kept_as)
+            response = await self._engine.call_long(APIClient.volumes)
+            await asyncio.to_thread(
+                bound_volumes.check_no_inner_volume, folder, response.get("Volumes") or ()
+            )
+        backup_volume = await self._engine.call(APIClient.create_volume, install.kept_as)
         try:
             await asyncio.to_thread(
-                bound_volumes.install, filled, volume, folder, kept, install.mark, confirm=confirm
+                bound_volumes.install, filled, volume, folder, backup_volume, install.mark, confirm=confirm
             )
         finally:
-            if not await asyncio.to_thread(volume_files.has_entries, volume_files.data_path(kept)):
+            if not await asyncio.to_thread(volume_files.has_entries, volume_files.data_path(backup_volume)):
                 await self._engine.call(APIClient.remove_volume, install.kept_as)
 
     async def _running_containers(self) -> list[Json]:
         """Returns the running containers. The source of a bound volume's mount is the folder it binds."""
-        listed = await with_true_states(self._engine, await self._engine.call(APIClient.containers))
-        running = [container for container in listed if container["State"] not in NOT_RUNNING]
+        entries = await with_true_states(self._engine, await self._engine.call(APIClient.containers))
+        running = [container for container in entries if container["State"] not in NOT_RUNNING]
         for mount in (mount for container in running for mount in container["Mounts"]):
             if mount.get("Driver") == "local":
                 volume = await self._engine.find(APIClient.inspect_volume, mount["Name"]) or {}

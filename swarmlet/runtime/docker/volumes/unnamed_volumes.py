@@ -216,8 +216,8 @@ def reported(
     mounts = (
         m for m in _mounts(container, inherited) if m["Name"] in inherited or m["Destination"] not in renewed
     )
-    found = [pb.UnnamedVolume(name=mount["Name"], target=mount["Destination"]) for mount in mounts]
-    return sorted(found, key=lambda volume: volume.target)[:REPORTED_MAX]
+    volumes = [pb.UnnamedVolume(name=mount["Name"], target=mount["Destination"]) for mount in mounts]
+    return sorted(volumes, key=lambda volume: volume.target)[:REPORTED_MAX]
 
 
 def with_inherited(mounts: list[Json], task: pb.Task) -> list[Json]:
@@ -256,15 +256,15 @@ def _volume(mount: Json) -> Json:
 def _record(container: Mapping[str, Any], mount: Json) -> pb.UnnamedVolume:
     """Builds the ownership record of an unnamed volume from its container's task name and mount."""
     task_name = (container["Config"]["Labels"] or {}).get(TASK_NAME_LABEL, "")
-    service, _, place = task_name.rpartition(".")[0].rpartition(".")
-    slot = int(place) if place.isdecimal() else 0
+    service, _, slot_or_node = task_name.rpartition(".")[0].rpartition(".")
+    slot = int(slot_or_node) if slot_or_node.isdecimal() else 0
     record = pb.UnnamedVolume(name=mount["Name"], service=service, slot=slot, target=mount["Destination"])
     record.since.FromJsonString(container["Created"])
     return record
 
 
-def _kept_records(listed: Json) -> list[pb.UnnamedVolume]:
+def _kept_records(response: Json) -> list[pb.UnnamedVolume]:
     """Reads the records of the listed unnamed volumes that hold data. Blocks."""
-    volumes = (volume for volume in listed.get("Volumes") or () if ANONYMOUS.fullmatch(volume["Name"]))
+    volumes = (volume for volume in response.get("Volumes") or () if ANONYMOUS.fullmatch(volume["Name"]))
     records = (volume_files.read_record(volume)[0] for volume in volumes)
     return [record for record in records if record is not None and record.has_data]

@@ -114,8 +114,8 @@ def is_installed(filled: Json, volume: Json) -> bool:
     return note.exists() and target.exists() and note.read_text() == str(target.stat().st_ino)
 
 
-def install(filled: Json, volume: Json, kept: Json | None, mark: pb.VolumeMark) -> None:
-    """Gives the data of `filled` to `volume`, and its former data to `kept`. Raises OSError.
+def install(filled: Json, volume: Json, backup_volume: Json | None, mark: pb.VolumeMark) -> None:
+    """Gives the data of `filled` to `volume`, and its former data to `backup_volume`. Raises OSError.
 
     Can be repeated after an interruption at any point. Until then `volume` is marked, so no task uses it.
     """
@@ -126,10 +126,10 @@ def install(filled: Json, volume: Json, kept: Json | None, mark: pb.VolumeMark) 
         # place, and does not put it aside as if it were the former data.
         replace_file(source.with_name(_INSTALLING), [str(source.stat().st_ino).encode()])
         write_mark(volume, mark)
-        if kept is not None:
-            write_mark(kept, mark)
-            target.rename(data_path(kept))
-            sync_directory(data_path(kept).parent)
+        if backup_volume is not None:
+            write_mark(backup_volume, mark)
+            target.rename(data_path(backup_volume))
+            sync_directory(data_path(backup_volume).parent)
         source.rename(target)
     source.mkdir(exist_ok=True)
     remove_mark(volume)

@@ -28,7 +28,7 @@ async def read(
             directory,
             pb.LogOptions(**{"tail": -1, **options}),  # type: ignore[arg-type]
             clock=clock or LogClock(directory),
-            ended=ended or asyncio.Event(),
+            has_ended=ended or asyncio.Event(),
             executor=executor,
         )
         return [record async for record in records]
@@ -138,7 +138,7 @@ async def test_follow_gives_new_lines_until_the_task_has_ended(tmp_path: Path) -
                 tmp_path,
                 pb.LogOptions(follow=True, tail=-1),
                 clock=LogClock(tmp_path),
-                ended=ended,
+                has_ended=ended,
                 executor=executor,
             ):
                 seen.append(record.data)
