@@ -219,8 +219,10 @@ class Client:
         fields: dict[str, Any] = {} if reference is None else {"reference": reference}
         if name == "Node":
             fields["skips_former"] = True
-        found: Object = getattr(self._send_request(self.read, _GET_RPCS[name], **fields), name.lower())
-        return found
+        stored_object: Object = getattr(
+            self._send_request(self.read, _GET_RPCS[name], **fields), name.lower()
+        )
+        return stored_object
 
     def only_node(self, reference: str) -> Node:
         """Returns the node with that name or id, for a removal.
@@ -233,8 +235,8 @@ class Client:
         """The objects of a kind that pass all filters. Raises DaemonError."""
         name = kind.DESCRIPTOR.name
         response = self._send_request(self.read, _LIST_RPCS[name], filters=filters, **fields)
-        found: Sequence[Object] = getattr(response, f"{name.lower()}s")
-        return found
+        stored_objects: Sequence[Object] = getattr(response, f"{name.lower()}s")
+        return stored_objects
 
     def create(self, spec: Message, **fields: bool) -> Any:
         """Creates what a spec describes, and returns the response. Raises CliError."""
@@ -365,8 +367,8 @@ class Client:
             except CliError as unreachable:
                 return unreachable
         if error.code() is StatusCode.DEADLINE_EXCEEDED and error.details() == _GRPC_DEADLINE:
-            advice = "the change may or may not have been made" if is_write else "try again"
-            return DaemonError(f"no answer in time; {advice}", error.code())
+            hint = "the change may or may not have been made" if is_write else "try again"
+            return DaemonError(f"no answer in time; {hint}", error.code())
         if error.code() is StatusCode.UNIMPLEMENTED:
             return DaemonError(TOO_OLD, error.code())
         error_type = NotFound if error.code() is StatusCode.NOT_FOUND else DaemonError

@@ -68,8 +68,12 @@ def hosts_of(name: str) -> list[str]:
 
 def current_hosts_of(name: str) -> list[str]:
     """Returns a context's given and learned hosts, without former managers. Raises ValueError."""
-    known = learned(name)
-    return [url for url in dict.fromkeys([*hosts_of(name), *known.managers]) if url not in known.removed]
+    learned_managers = learned(name)
+    return [
+        url
+        for url in dict.fromkeys([*hosts_of(name), *learned_managers.managers])
+        if url not in learned_managers.removed
+    ]
 
 
 def learned(name: str) -> Learned:
@@ -77,21 +81,22 @@ def learned(name: str) -> Learned:
 
     Empty also if the user has replaced all of the context's hosts since. Raises ValueError.
     """
-    given = hosts_of(name)
+    configured_hosts = hosts_of(name)
     header, *lines = [line.split() for line in _read_config_file(f"learned/{name}")] or [[""]]
-    if name == DEFAULT or set(given).isdisjoint(header[1:]):
+    if name == DEFAULT or set(configured_hosts).isdisjoint(header[1:]):
         return Learned()
-    deleted = set(header[1:]) - set(given)
+    deleted = set(header[1:]) - set(configured_hosts)
     entries = {words[0]: words[1] for words in lines if len(words) == 2 and words[0] not in deleted}
     managers = {url: node_id for url, node_id in entries.items() if node_id != _REMOVED}
     return Learned(header[0], managers, [url for url in entries if url not in managers])
 
 
-def save_learned(name: str, known: Learned) -> None:
+def save_learned(name: str, learned_managers: Learned) -> None:
     """Stores what was learned of the context's managers. Raises ValueError or OSError."""
-    entries = {**known.managers, **dict.fromkeys(known.removed, _REMOVED)}
+    entries = {**learned_managers.managers, **dict.fromkeys(learned_managers.removed, _REMOVED)}
     _write_config_file(
-        f"learned/{name}", [" ".join([known.cluster_id, *hosts_of(name)]), *map(" ".join, entries.items())]
+        f"learned/{name}",
+        [" ".join([learned_managers.cluster_id, *hosts_of(name)]), *map(" ".join, entries.items())],
     )
 
 
@@ -104,10 +109,10 @@ def forget_learned(name: str) -> None:
 def names() -> list[str]:
     """Returns the names of all contexts, the default first."""
     try:
-        found = os.listdir(f"{config_dir()}/contexts")  # noqa: PTH208 - pathlib is slow to import
+        file_names = os.listdir(f"{config_dir()}/contexts")  # noqa: PTH208 - pathlib is slow to import
     except OSError:
-        found = []
-    return [DEFAULT, *sorted(name for name in found if _is_context_name(name) and name != DEFAULT)]
+        file_names = []
+    return [DEFAULT, *sorted(name for name in file_names if _is_context_name(name) and name != DEFAULT)]
 
 
 def save(name: str, hosts: Sequence[str]) -> None:

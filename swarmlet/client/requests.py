@@ -47,7 +47,7 @@ def filters_of(texts: Iterable[str]) -> list[pb.Filter]:
         if not equals:
             raise CliError(f'invalid filter "{text}": want KEY=VALUE')
         values.setdefault(key.strip().lower(), []).append(value.strip())
-    return [pb.Filter(key=key, values=found) for key, found in values.items()]
+    return [pb.Filter(key=key, values=key_values) for key, key_values in values.items()]
 
 
 def stack_filter(stack: str) -> pb.Filter:
@@ -64,18 +64,18 @@ def count_stacks(client: Client) -> Counter[str]:
 def availability_of(text: str) -> pb.NodeAvailability.ValueType:
     from swarmlet.api.enum_names import by_word
 
-    found = by_word(pb.NodeAvailability).get(text.lower())
-    if found is None:
+    availability = by_word(pb.NodeAvailability).get(text.lower())
+    if availability is None:
         raise CliError(f'invalid availability "{text}", only active, pause and drain are supported')
-    return found
+    return availability
 
 
-def set_given(message: Message, given: Mapping[str, Any], fields: Mapping[str, str]) -> None:
+def set_given(message: Message, flags: Mapping[str, Any], fields: Mapping[str, str]) -> None:
     """Sets the fields whose flags were given; `fields` maps flag names to field names."""
     from swarmlet.api.enum_names import words_of
 
     for flag, name in fields.items():
-        value = given[flag]
+        value = flags[flag]
         if value is None:
             continue
         enum = message.DESCRIPTOR.fields_by_name[name].enum_type
@@ -106,8 +106,8 @@ def _ids_by_name(client: Client, kind: type[pb.Secret | pb.Config], names: Seque
 
     Uses one request, because each makes the leader scan all objects. Raises CliError for an unknown name.
     """
-    listed = client.find(kind) if names else ()
-    ids = {stored.spec.name: stored.id for stored in listed}
+    stored_objects = client.find(kind) if names else ()
+    ids = {stored.spec.name: stored.id for stored in stored_objects}
     for name in names:
         if name not in ids:
             raise CliError(f"{kind_of(kind)} not found: {name}")
@@ -119,13 +119,13 @@ def list_certificates(client: Client) -> Sequence[pb.Certificate]:
 
 
 _NAMES: Mapping[str, Callable[[Client], Iterable[str]]] = {
-    "certificates": lambda client: [found.spec.name for found in list_certificates(client)],
-    "configs": lambda client: [found.spec.name for found in client.find(pb.Config)],
-    "networks": lambda client: [found.spec.name for found in client.find(pb.Network)],
-    "nodes": lambda client: [found.description.hostname for found in client.find(pb.Node)],
-    "secrets": lambda client: [found.spec.name for found in client.find(pb.Secret)],
-    "services": lambda client: [found.spec.name for found in client.find(pb.Service)],
-    "volumes": lambda client: {found.name for found in client.find(pb.Volume)},
+    "certificates": lambda client: [stored.spec.name for stored in list_certificates(client)],
+    "configs": lambda client: [stored.spec.name for stored in client.find(pb.Config)],
+    "networks": lambda client: [stored.spec.name for stored in client.find(pb.Network)],
+    "nodes": lambda client: [stored.description.hostname for stored in client.find(pb.Node)],
+    "secrets": lambda client: [stored.spec.name for stored in client.find(pb.Secret)],
+    "services": lambda client: [stored.spec.name for stored in client.find(pb.Service)],
+    "volumes": lambda client: {stored.name for stored in client.find(pb.Volume)},
     "stacks": count_stacks,
     "constraints": lambda client: {
         constraint for node in client.find(pb.Node) for constraint in _constraints(node)
@@ -161,8 +161,8 @@ def complete(kind: str, ctx: click.Context, text: str) -> list[str]:
     """
     root = ctx.find_root()
     if root.obj is not None:
-        found = _fetch_names(root.obj, kind)
+        candidates = _fetch_names(root.obj, kind)
     else:
         host, context = (root.params.get(name) or "" for name in ("host", "context"))
-        found = names_of(GlobalOptions(host, timeout_seconds=2, context=context), kind)
-    return [name for name in found if name.startswith(text)]
+        candidates = names_of(GlobalOptions(host, timeout_seconds=2, context=context), kind)
+    return [name for name in candidates if name.startswith(text)]

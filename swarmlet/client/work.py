@@ -53,9 +53,9 @@ class CommandRecord:
         self._words = [*(words or typed)]
         kind = " ".join(words[:2] or click.get_current_context().command_path.split()[1:])
         self.spec = pb.WorkSpec(name=subject, kind=kind, is_partial=is_partial)
-        self._seen = _read_record(client, subject)
+        self._earlier_record = _read_record(client, subject)
         self._has_begun = False
-        self._ended = threading.Event()
+        self._has_ended = threading.Event()
 
     @classmethod
     def on_stack(cls, client: Client, stack: str, *, is_partial: bool = False) -> Self:
@@ -70,21 +70,25 @@ class CommandRecord:
     @property
     def is_supported(self) -> bool:
         """Whether the swarm keeps command records."""
-        return self._seen.is_supported
+        return self._earlier_record.is_supported
 
     @property
     def left(self) -> list[pb.Work]:
         """The unfinished records of earlier runs of this kind of command, newest first."""
-        return [record for record in unfinished(self._seen.work) if record.spec.kind == self.spec.kind]
+        return [
+            record for record in unfinished(self._earlier_record.work) if record.spec.kind == self.spec.kind
+        ]
 
     def begin(self, node_ids: Iterable[str] = (), *, is_quiet: bool = False) -> None:
         """Stores the record, and takes over from any older command. Raises CliError."""
         self._has_begun = True
-        if not self._seen.is_supported:
+        if not self._earlier_record.is_supported:
             return
         self.spec.command = shlex.join(["swarmlet", *self._words])
         self.spec.node_ids.extend(node_ids)
-        request = pb.BeginWorkRequest(spec=self.spec, seen_id=self._seen.work.id, started_at=self._seen.time)
+        request = pb.BeginWorkRequest(
+            spec=self.spec, seen_id=self._earlier_record.work.id, started_at=self._earlier_record.time
+        )
         response = self._unguarded_client.write(self._unguarded_client.control.BeginWork, request)
         self.client.work_id = response.id
         if response.HasField("overtaken") and not is_quiet:
@@ -102,11 +106,11 @@ class CommandRecord:
     def finish(self) -> None:
         """Marks the record finished. Raises CliError if the command was superseded, even after finishing."""
         self.update(state=pb.WORK_STATE_FINISHED)
-        self._ended.set()
+        self._has_ended.set()
 
     def hand_on(self, seconds: int) -> None:
         """Stops renewing the record without ending it. Another process has `seconds` to take it over."""
-        self._ended.set()
+        self._has_ended.set()
         self.update(lease_seconds=seconds)
         self.client.work_id = ""
 
@@ -120,7 +124,7 @@ class CommandRecord:
             elif self._has_begun and isinstance(error, Exception | KeyboardInterrupt):
                 self._stop(error)
         finally:
-            self._ended.set()
+            self._has_ended.set()
 
     def _stop(self, error: BaseException) -> None:
         """Marks the record failed or interrupted. Raises CliError only if the command was superseded."""
@@ -139,7 +143,7 @@ class CommandRecord:
             # Other errors can be ignored, because the record expires by itself.
             if is_superseded(refusal):
                 raise refusal from None
-        if is_interrupted and not self._ended.is_set():
+        if is_interrupted and not self._has_ended.is_set():
             line = shlex.join(["swarmlet", *self._options, *self._words])
             click.echo(one_line(f"Interrupted. To finish, run: {line}"), err=True)
 
@@ -151,7 +155,7 @@ class CommandRecord:
         return client.write(client.control.UpdateWork, request).obstacle
 
     def _renew_until_ended(self) -> None:
-        while not self._ended.wait(RENEWAL_SECONDS):
+        while not self._has_ended.wait(RENEWAL_SECONDS):
             # The command's own requests will get the same error, and report it.
             with suppress(CliError):
                 self.update()

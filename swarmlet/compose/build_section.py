@@ -23,8 +23,8 @@ class _Build(TextOr):
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> Any:
         return self.extend(base, later)
 
-    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> Any:
-        return self.record.extend(base, own)
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> Any:
+        return self.record.extend(base, override)
 
     def is_absent(self, value: Any) -> bool:
         # An empty section builds the project's folder.
@@ -63,12 +63,12 @@ def with_absolute_paths(build: Mapping[str, Any], directory: Path) -> dict[str, 
     def resolved(path: str) -> str:
         return path if _REMOTE.match(path) else os.path.normpath(directory / Path(path).expanduser())
 
-    found = dict(build)
+    absolute_build = dict(build)
     if "context" in build:
-        found["context"] = resolved(build["context"])
+        absolute_build["context"] = resolved(build["context"])
     for key in build.keys() & {"additional_contexts", "ssh"}:
-        found[key] = {name: path and resolved(path) for name, path in build[key].items()}
-    return found
+        absolute_build[key] = {name: path and resolved(path) for name, path in build[key].items()}
+    return absolute_build
 
 
 def with_default_contexts(content: Mapping[str, Any], directory: Path) -> Mapping[str, Any]:

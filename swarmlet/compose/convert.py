@@ -90,7 +90,7 @@ def convert(project: Project, stack: str) -> Stack:
     networks, external = _networks(project)
     needs = {name: _needs(project, name) for name in sorted(services)}
     completing = awaited_to_complete(services)
-    found = Stack(
+    converted_stack = Stack(
         name=stack,
         networks=networks,
         external_networks=external,
@@ -114,7 +114,7 @@ def convert(project: Project, stack: str) -> Stack:
         outside_values=project.variables.outside,
     )
     project.findings.check()
-    return replace(found, dns_names=short_names(found.services.values()))
+    return replace(converted_stack, dns_names=short_names(converted_stack.services.values()))
 
 
 def awaited_to_complete(services: Mapping[str, Any]) -> set[str]:
@@ -179,7 +179,7 @@ def _to_message(project: Project, path: KeyPath, kind: type[M], docker_json: Map
 def _needs(project: Project, name: str) -> list[str]:
     """Returns the services in `depends_on` that the deployment waits for; reports unusable entries."""
     services = project.section("services")
-    found = []
+    awaited_services = []
     for other, dependency in services[name].get("depends_on", {}).items():
         condition = dependency.get("condition")
         # A task that starts too early is restarted. But a step of pre_start that fails ends the rollout, and
@@ -188,17 +188,17 @@ def _needs(project: Project, name: str) -> list[str]:
         if condition not in (HEALTHY, COMPLETED) and not has_steps:
             project.warn(("services", name, "depends_on"), NOT_AWAITED)
             continue
-        place = ("services", name, "depends_on", other)
+        key_path = ("services", name, "depends_on", other)
         if other not in services:
             if not dependency.get("required", True):
                 continue
-            project.refuse(place, f'service "{name}" depends on undefined service "{other}"')
+            project.refuse(key_path, f'service "{name}" depends on undefined service "{other}"')
             continue
         if condition == COMPLETED and not ends_by_itself(services[other]):
-            advice = "set its restart policy to on-failure or none, or its deploy.mode to replicated-job"
-            project.refuse(place, f"service {other} never completes: {advice}")
-        found.append(other)
-    return found
+            hint = "set its restart policy to on-failure or none, or its deploy.mode to replicated-job"
+            project.refuse(key_path, f"service {other} never completes: {hint}")
+        awaited_services.append(other)
+    return awaited_services
 
 
 def _has_pre_start(service: Mapping[str, Any]) -> bool:
@@ -224,35 +224,35 @@ def _networks(project: Project) -> tuple[list[pb.NetworkSpec], list[str]]:
         for name in service.get("networks") or (DEFAULT_NETWORK,)
     }
     declared = project.section("networks")
-    own: list[pb.NetworkSpec] = []
+    stack_networks: list[pb.NetworkSpec] = []
     external: list[str] = []
     for name in sorted(used):
         network = declared.get(name, {})
         if network.get("external"):
             external.append(network["name"])
         else:
-            own.append(_network_spec(project, name, network))
-    return own, external
+            stack_networks.append(_network_spec(project, name, network))
+    return stack_networks, external
 
 
 def _network_spec(project: Project, name: str, network: Mapping[str, Any]) -> pb.NetworkSpec:
-    found, ipam = NETWORK.to_api(network), network.get("ipam", {})
+    api_values, ipam = NETWORK.to_api(network), network.get("ipam", {})
     driver = {"Name": network.get("driver", "overlay"), "Options": network.get("driver_opts")}
     ipam_driver = {"Name": ipam.get("driver", "default"), "Options": ipam.get("options")}
-    found |= {
+    api_values |= {
         "Name": project.name_of("networks", name),
         "Labels": project.labels(network.get("labels")),
         "DriverConfiguration": driver,
-        "IPAMOptions": {**found.get("IPAMOptions", {}), "Driver": ipam_driver},
+        "IPAMOptions": {**api_values.get("IPAMOptions", {}), "Driver": ipam_driver},
     }
     if template := network.get(EXTENSION, {}).get("config_from"):
-        found["ConfigFrom"] = {"Network": template}
-    return _to_message(project, ("networks", name), pb.NetworkSpec, found)
+        api_values["ConfigFrom"] = {"Network": template}
+    return _to_message(project, ("networks", name), pb.NetworkSpec, api_values)
 
 
 def _file_objects(project: Project, object_kind: str, kind: type[F]) -> list[F]:
     """The secrets or configs that the stack owns, with their data."""
-    found = []
+    specs = []
     for name, declared in sorted(project.section(object_kind).items()):
         if declared.get("external"):
             continue
@@ -267,29 +267,29 @@ def _file_objects(project: Project, object_kind: str, kind: type[F]) -> list[F]:
         if not driver:
             spec.data = _data(project, object_kind, name)
             project.variables.budget.data_bytes.use(len(spec.data))
-        found.append(spec)
-    return found
+        specs.append(spec)
+    return specs
 
 
 def _data(project: Project, kind: str, name: str) -> bytes:
     """Returns the data of a secret or config, from its `content`, `environment` or `file`."""
     declared = project.section(kind)[name]
-    place = (kind, name)
+    key_path = (kind, name)
     if "content" in declared:
         return _bytes(declared["content"])
     if "environment" in declared:
         variable = declared["environment"]
         if variable not in project.variables:
-            project.refuse((*place, "environment"), f'environment variable "{variable}" is not set')
+            project.refuse((*key_path, "environment"), f'environment variable "{variable}" is not set')
             return b""
         return _bytes(project.variables.inserted(variable))
     if "file" not in declared:
-        project.refuse(place, f"{kind}.{name} must have a file, an environment, or be external")
+        project.refuse(key_path, f"{kind}.{name} must have a file, an environment, or be external")
         return b""
     try:
         return read_bytes(Path(declared["file"]), project.read_file)
     except ComposeError as error:
-        project.refuse((*place, "file"), str(error))
+        project.refuse((*key_path, "file"), str(error))
         return b""
 
 

@@ -45,7 +45,7 @@ class Diagnostics:
         reported: dict[tuple[str, int, str], str] = {}
         for problem in self.problems:
             reported.setdefault((problem.file, problem.line, problem.reason), str(problem))
-        lines = [reported[place] for place in sorted(reported, key=lambda place: place[:2])]
+        lines = [reported[position] for position in sorted(reported, key=lambda position: position[:2])]
         if len(lines) > PROBLEMS_REPORTED_MAX:
             lines[PROBLEMS_REPORTED_MAX:] = [f"... and {len(lines) - PROBLEMS_REPORTED_MAX} more"]
         return "\n".join(lines)

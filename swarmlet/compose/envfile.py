@@ -83,19 +83,23 @@ def raw_variables(text: str, environment: Variables) -> dict[str, str]:
 
 
 def add_dotenv(
-    text: str, name: str, variables: Variables, findings: Diagnostics, given: Container[str] | None = None
+    text: str,
+    name: str,
+    variables: Variables,
+    findings: Diagnostics,
+    preset_names: Container[str] | None = None,
 ) -> dict[str, str]:
     """Adds the variables of a `.env` file, read as by Compose, and returns the file's own values.
 
-    The variables in `given` are not overwritten; by default, no existing one is. Raises ComposeError for an
-    invalid line, and TooLarge.
+    The variables in `preset_names` are not overwritten; by default, no existing one is.
+    Raises ComposeError for an invalid line, and TooLarge.
     """
-    given = set(variables) if given is None else given
-    found = {}
+    preset_names = set(variables) if preset_names is None else preset_names
+    file_values = {}
     for line, entry in _dotenv_entries(text, name):
         if not entry["equals"]:
             if (passed_on := variables.look_up(entry["name"])) is not None:
-                found[entry["name"]] = passed_on
+                file_values[entry["name"]] = passed_on
             continue
         if entry["plain"] and ((entry["gap"] and entry["plain"].startswith("#")) or "\t#" in entry["plain"]):
             findings.warn(name, line, NO_COMMENT)
@@ -108,14 +112,14 @@ def add_dotenv(
             raise ComposeError(f"{name}:{line}: variables are nested too deeply") from None
         except ValueError:
             # Without the value, which may be a password.
-            advice = "put the value in single quotes, or escape any $ with another $"
+            hint = "put the value in single quotes, or escape any $ with another $"
             raise ComposeError(
-                f"{name}:{line}: invalid interpolation format for {entry['name']}: {advice}"
+                f"{name}:{line}: invalid interpolation format for {entry['name']}: {hint}"
             ) from None
-        found[entry["name"]] = value
-        if entry["name"] not in given:
+        file_values[entry["name"]] = value
+        if entry["name"] not in preset_names:
             variables[entry["name"]] = value
-    return found
+    return file_values
 
 
 def _dotenv_entries(text: str, name: str) -> Iterator[tuple[int, re.Match[str]]]:
@@ -141,8 +145,8 @@ def _dotenv_value(entry: re.Match[str], variables: Variables) -> str:
     return substitute((entry["plain"] or "").partition(" #")[0].rstrip(), variables)
 
 
-def _unescape(found: re.Match[str]) -> str:
-    escape = found[1]
+def _unescape(match: re.Match[str]) -> str:
+    escape = match[1]
     if _OCTAL_BYTE.fullmatch(escape):
         return chr(int(escape, 8))
     # Compose drops the zero of an incomplete octal number.

@@ -72,28 +72,30 @@ def changed(before: Any, after: Any, current: Any) -> Any:
         return _with_entries(before, after, current)
     if not (isinstance(after, dict) and isinstance(before, dict) and isinstance(current, dict)):
         return after
-    found = dict(current)
+    result = dict(current)
     for key in before.keys() | after.keys():
         if key not in after:
-            found.pop(key, None)
+            result.pop(key, None)
         elif before.get(key) != after[key]:
             merge = _changed_variables if key == "Env" and isinstance(after[key], list) else changed
-            found[key] = merge(before.get(key), after[key], current.get(key))
-    return found
+            result[key] = merge(before.get(key), after[key], current.get(key))
+    return result
 
 
 def _changed_variables(*lists: list[str] | None) -> list[str]:
     """Like `changed`, for lists of NAME=VALUE, which are compared by name."""
-    before, after, current = ({entry.partition("=")[0]: entry for entry in each or ()} for each in lists)
-    found = changed(before, after, current)
-    return [found[name] for name in after | current if name in found]
+    before, after, current = (
+        {entry.partition("=")[0]: entry for entry in variables or ()} for variables in lists
+    )
+    variables_by_name = changed(before, after, current)
+    return [variables_by_name[name] for name in after | current if name in variables_by_name]
 
 
 def _with_entries(before: list[Any], after: list[Any], current: list[Any]) -> list[Any]:
     """Returns `after`, with its unchanged entries as `current` has them."""
-    known, whole = ({repr(item) for item in items} for items in (before, current))
+    previous_entries, whole = ({repr(item) for item in items} for items in (before, current))
     # Lists of variables or ports are long, and their entries mostly need no search.
-    partial = known - whole
+    partial = previous_entries - whole
     return [
         _full_entry(item, current) if isinstance(item, dict) and repr(item) in partial else item
         for item in after
@@ -140,7 +142,7 @@ class _Exporter:
         if self._declarations["networks"].get(DEFAULT_NETWORK, self) is None:
             # Every stack has it without a declaration.
             del self._declarations["networks"][DEFAULT_NETWORK]
-        return {kind: dict(sorted(found.items())) for kind, found in self._declarations.items()}
+        return {kind: dict(sorted(section.items())) for kind, section in self._declarations.items()}
 
     def _declare(self, kind: str, name: str, described: Mapping[str, Any]) -> str:
         """Declares an object, as `described`, and returns its name in the file."""
@@ -188,7 +190,7 @@ class _Exporter:
 
     def _attachments(self, attachments: Sequence[Mapping[str, Any]], service: str) -> dict[str, Any] | None:
         """Declares the service's networks and returns its `networks` key; None for just the default."""
-        found = {}
+        attachments_by_name = {}
         for attachment in attachments:
             network = self._networks.get(attachment["Target"])
             if network is None:
@@ -201,28 +203,32 @@ class _Exporter:
                 "driver_opts": dict(spec.driver_configuration.options),
                 schema.EXTENSION: _without_empty({"config_from": spec.config_from.network}),
             }
-            own = spec.labels.get(STACK_LABEL) == self._stack
+            is_declared_here = spec.labels.get(STACK_LABEL) == self._stack
             name = self._declare(
-                "networks", spec.name, _without_empty(described) if own else {"external": True}
+                "networks", spec.name, _without_empty(described) if is_declared_here else {"external": True}
             )
             aliases = [alias for alias in attachment.get("Aliases", ()) if alias != self.short(service)]
-            found[name] = (
+            attachments_by_name[name] = (
                 _without_empty({"aliases": aliases, "driver_opts": attachment.get("DriverOpts")}) or None
             )
-        return None if [*found] == [DEFAULT_NETWORK] and not found[DEFAULT_NETWORK] else found
+        return (
+            None
+            if [*attachments_by_name] == [DEFAULT_NETWORK] and not attachments_by_name[DEFAULT_NETWORK]
+            else attachments_by_name
+        )
 
     def _volume(self, mount: Mapping[str, Any]) -> dict[str, Any]:
         """Converts a mount to an entry of `volumes`, and declares its named volume."""
         kind, source = mount["Type"], mount.get("Source", "")
         options = mount.get("VolumeOptions", {})
         if kind == "volume" and source:
-            own = options.get("Labels", {}).get(STACK_LABEL) == self._stack
+            is_declared_here = options.get("Labels", {}).get(STACK_LABEL) == self._stack
             driver = options.get("DriverConfig", {})
             labels = _without_stack_labels(options.get("Labels", {}))
             described = _without_empty(
                 {"driver": driver.get("Name"), "driver_opts": driver.get("Options"), "labels": labels}
             )
-            source = self._declare("volumes", source, described if own else {"external": True})
+            source = self._declare("volumes", source, described if is_declared_here else {"external": True})
         extension = host_settings.bind_options_to_file(mount.get("BindOptions", {}))
         return schema.MOUNT.to_file({**mount, "Source": source}) | _without_empty(
             {schema.EXTENSION: extension}
@@ -230,20 +236,20 @@ class _Exporter:
 
     def _files(self, kind: str, references: Sequence[Mapping[str, Any]]) -> list[Any]:
         """Converts secret or config references to Compose entries, and declares the objects."""
-        found: list[Any] = []
+        compose_entries: list[Any] = []
         for reference in references:
             file = reference.get("File")
             if file is None:
                 continue
             name = reference["ConfigName" if kind == "configs" else "SecretName"]
-            own = self._own_config(name) if kind == "configs" else None
-            short = self._declare(kind, name, own or {"external": True})
+            declaration = self._own_config(name) if kind == "configs" else None
+            short = self._declare(kind, name, declaration or {"external": True})
             defaults = {**DEFAULT_FILE, "Name": short}
             details = schema.FILE_REFERENCE.to_file({k: v for k, v in file.items() if v != defaults.get(k)})
             if variables := reference.get("Env"):
                 details[schema.EXTENSION] = {"env": variables}
-            found.append({"source": short, **details} if details else short)
-        return found
+            compose_entries.append({"source": short, **details} if details else short)
+        return compose_entries
 
     def _own_config(self, name: str) -> dict[str, Any] | None:
         """Returns the declaration of one of the stack's configs; None for others, and for binary data."""
@@ -258,9 +264,9 @@ class _Exporter:
         return {"content": text, **_without_empty({"labels": labels, "template_driver": driver})}
 
 
-def _without_empty(found: Mapping[str, Any]) -> dict[str, Any]:
+def _without_empty(values: Mapping[str, Any]) -> dict[str, Any]:
     """Leaves out keys with empty values."""
-    return {key: value for key, value in found.items() if value not in (None, "", [], {}, False)}
+    return {key: value for key, value in values.items() if value not in (None, "", [], {}, False)}
 
 
 def _image(image: str, deployed: str) -> str:
@@ -275,7 +281,7 @@ def _without_stack_labels(labels: Mapping[str, str]) -> dict[str, str]:
 def _deploy_section(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
     ((mode, settings),) = spec["Mode"].items()
     replicas = settings.get("Replicas", settings.get("TotalCompletions"))
-    found = _without_empty(
+    section = _without_empty(
         {
             "mode": _MODES[mode],
             "endpoint_mode": "dnsrr" if spec.get("EndpointSpec", {}).get("Mode") == "dnsrr" else None,
@@ -283,13 +289,13 @@ def _deploy_section(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dic
             **schema.DEPLOY.to_file({**spec, **template}),
         }
     )
-    return found if replicas is None else {"replicas": replicas, **found}
+    return section if replicas is None else {"replicas": replicas, **section}
 
 
 def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the service's `x-swarmlet` section."""
     ((_, settings),) = spec["Mode"].items()
-    found = {
+    section = {
         **spec,
         **{gate + key: value for gate in ("Canary", "PreStart") for key, value in spec.get(gate, {}).items()},
         **spec.get("DisruptionBudget", {}),
@@ -298,9 +304,9 @@ def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str
         **template.get("RestartPolicy", {}),
         **template.get("Placement", {}),
     }
-    if "Autoscale" in found:
-        found["Autoscale"] = {"Min": 0, **found["Autoscale"]}
-    if found.get("MaxConcurrent") == found.get("TotalCompletions"):
+    if "Autoscale" in section:
+        section["Autoscale"] = {"Min": 0, **section["Autoscale"]}
+    if section.get("MaxConcurrent") == section.get("TotalCompletions"):
         # Without the key, `replicas` is both.
-        found.pop("MaxConcurrent", None)
-    return schema.EXTRAS.to_file(found) | host_settings.to_file(template)
+        section.pop("MaxConcurrent", None)
+    return schema.EXTRAS.to_file(section) | host_settings.to_file(template)

@@ -101,11 +101,11 @@ class Location:
         places = sorted(self.records[0][1].extensions(""), key=lambda extension: len(extension[0]))
         moved: dict[str, list[str]] = {}
         for key in value if isinstance(value, dict) else ():
-            if place := next((path for path, record in places if key in record.fields), ""):
-                moved.setdefault(place, []).append(key)
-        advice = "; ".join(f"move {', '.join(keys)} to {place}" for place, keys in moved.items())
-        advice = advice or f"the settings of a service belong in services.NAME.{EXTENSION}"
-        self.warn(f"{EXTENSION} is not read here: {advice}")
+            if proper_path := next((path for path, record in places if key in record.fields), ""):
+                moved.setdefault(proper_path, []).append(key)
+        hint = "; ".join(f"move {', '.join(keys)} to {proper_path}" for proper_path, keys in moved.items())
+        hint = hint or f"the settings of a service belong in services.NAME.{EXTENSION}"
+        self.warn(f"{EXTENSION} is not read here: {hint}")
 
 
 @dataclass(frozen=True)
@@ -118,7 +118,7 @@ class FieldType:
     is_collection = False
     """Whether extending adds to the value, so that an empty one changes nothing."""
 
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         """Validates the value and returns its long form. Raises ComposeError for an invalid one."""
         raise NotImplementedError
 
@@ -126,9 +126,9 @@ class FieldType:
         """Merges a later file's value into an earlier file's."""
         return later or base
 
-    def extend(self, base: Any, own: Any) -> Any:
-        """The value of a service that has `own`, and extends one that has `base`."""
-        return own
+    def extend(self, base: Any, override: Any) -> Any:
+        """The value of a service that has `override`, and extends one that has `base`."""
+        return override
 
     def is_absent(self, value: Any) -> bool:
         """Whether a value that was read means the same as a missing one."""
@@ -150,9 +150,9 @@ class FieldType:
 class Text(FieldType):
     needs_value = False
 
-    def read(self, value: Any, place: Location) -> str:
+    def read(self, value: Any, location: Location) -> str:
         if not isinstance(value, str):
-            raise place.error("must be a string")
+            raise location.error("must be a string")
         return value
 
 
@@ -161,22 +161,22 @@ class Scalar(FieldType):
 
     needs_value = False
 
-    def read(self, value: Any, place: Location) -> str:
+    def read(self, value: Any, location: Location) -> str:
         if isinstance(value, list | dict) or value is None:
-            raise place.error("must be a string or number")
+            raise location.error("must be a string or number")
         return text_of(value)
 
 
 class Value(Scalar):
     """A scalar for other code to parse, which may depend on how it is written."""
 
-    def read(self, value: Any, place: Location) -> str:
-        text = super().read(value, place)
-        if place.written is not None:
-            if text != place.written:
-                place.warn(OTHER_TEXT)
+    def read(self, value: Any, location: Location) -> str:
+        text = super().read(value, location)
+        if location.written is not None:
+            if text != location.written:
+                location.warn(OTHER_TEXT)
             elif isinstance(value, str):
-                place.warn(TEXT_HERE)
+                location.warn(TEXT_HERE)
         return text
 
 
@@ -188,12 +188,12 @@ class Word(FieldType):
     default: str = ""
     """The API's value for a key that a file can leave out."""
 
-    def read(self, value: Any, place: Location) -> str:
+    def read(self, value: Any, location: Location) -> str:
         if value == "":
             return ""
         if not isinstance(value, str) or value.lower() not in self.words:
-            listed = ", ".join(f'"{word}"' for word in self.words)
-            raise place.error(f"must be one of the following: {listed}")
+            choices = ", ".join(f'"{word}"' for word in self.words)
+            raise location.error(f"must be one of the following: {choices}")
         return value.lower()
 
     def to_file(self, value: str) -> str:
@@ -204,22 +204,22 @@ class Word(FieldType):
 class Integer(FieldType):
     least: int = 0
 
-    def read(self, value: Any, place: Location) -> int:
+    def read(self, value: Any, location: Location) -> int:
         if isinstance(value, str) and _INTEGER.fullmatch(value):
             value = int(value)
         if isinstance(value, float) and value.is_integer():
             value = int(value)
         if not isinstance(value, int) or isinstance(value, bool):
-            raise place.error("must be a integer")
-        self._warn_of_radix(value, place)
+            raise location.error("must be a integer")
+        self._warn_of_radix(value, location)
         if not self.least <= value < 2**63:
-            raise place.error(f"must be at least {self.least}" if value < self.least else "is too large")
+            raise location.error(f"must be at least {self.least}" if value < self.least else "is too large")
         return value
 
-    def _warn_of_radix(self, value: int, place: Location) -> None:
+    def _warn_of_radix(self, value: int, location: Location) -> None:
         """Warns if the number is read in another base than its author probably meant."""
-        if _OCTAL_LOOKING.fullmatch(place.written or ""):
-            place.warn(OCTAL)
+        if _OCTAL_LOOKING.fullmatch(location.written or ""):
+            location.warn(OCTAL)
 
 
 @dataclass(frozen=True)
@@ -245,17 +245,17 @@ class Count(Integer):
 class FileMode(Count):
     """A file's mode; in a string it is octal."""
 
-    def read(self, value: Any, place: Location) -> int:
+    def read(self, value: Any, location: Location) -> int:
         if isinstance(value, str) and _OCTAL.fullmatch(value):
             return int(value, 8)
-        return super().read(value, place)
+        return super().read(value, location)
 
-    def _warn_of_radix(self, value: int, place: Location) -> None:
-        text = place.written or ""
+    def _warn_of_radix(self, value: int, location: Location) -> None:
+        text = location.written or ""
         is_decimal = _OCTAL.fullmatch(text) and not text.startswith("0")
         # 511 is how programs write 0777.
         if is_decimal and _is_plausible_mode(int(text, 8)) and value != 0o777:
-            place.warn(DECIMAL_MODE)
+            location.warn(DECIMAL_MODE)
 
 
 def _is_plausible_mode(mode: int) -> bool:
@@ -265,21 +265,21 @@ def _is_plausible_mode(mode: int) -> bool:
 
 
 class Decimal(FieldType):
-    def read(self, value: Any, place: Location) -> float:
+    def read(self, value: Any, location: Location) -> float:
         if isinstance(value, str | int | float) and not isinstance(value, bool):
             try:
                 return float(value)
             except ValueError:
                 pass  # reported below
-        raise place.error("must be a number")
+        raise location.error("must be a number")
 
 
 class Flag(FieldType):
-    def read(self, value: Any, place: Location) -> bool:
+    def read(self, value: Any, location: Location) -> bool:
         if isinstance(value, str) and value.lower() in (*_YES, *_NO):
             return value.lower() in _YES
         if not isinstance(value, bool):
-            raise place.error("must be a boolean")
+            raise location.error("must be a boolean")
         return value
 
 
@@ -291,11 +291,11 @@ class Switch(Flag):
 
 
 class Duration(FieldType):
-    def read(self, value: Any, place: Location) -> str:
+    def read(self, value: Any, location: Location) -> str:
         try:
             return format_duration(parse_duration(text_of(value)))
         except ValueError as error:
-            raise place.error(f"must be a duration such as 1m30s: {error}") from None
+            raise location.error(f"must be a duration such as 1m30s: {error}") from None
 
     def merge(self, base: str, later: str) -> str:
         return base if later == "0s" else later
@@ -310,11 +310,11 @@ class Duration(FieldType):
 class Size(FieldType):
     """A size such as 512m, read as the number of bytes, in text."""
 
-    def read(self, value: Any, place: Location) -> str:
+    def read(self, value: Any, location: Location) -> str:
         try:
             return str(parse_bytes(text_of(value)))
         except ValueError as error:
-            raise place.error(f"must be a size such as 512m: {error}") from None
+            raise location.error(f"must be a size such as 512m: {error}") from None
 
     def to_api(self, value: str) -> int:
         return int(value)
@@ -330,12 +330,12 @@ class Size(FieldType):
 class Processors(Scalar):
     needs_value = True
 
-    def read(self, value: Any, place: Location) -> str:
-        text = super().read(value, place)
+    def read(self, value: Any, location: Location) -> str:
+        text = super().read(value, location)
         try:
             parse_cpus(text)
         except ValueError as error:
-            raise place.error(f"must be a number of processors: {error}") from None
+            raise location.error(f"must be a number of processors: {error}") from None
         return text
 
     def to_api(self, value: str) -> int:
@@ -351,17 +351,17 @@ class Items(FieldType):
 
     is_collection = True
 
-    def read(self, value: Any, place: Location) -> list[Any]:
+    def read(self, value: Any, location: Location) -> list[Any]:
         if not isinstance(value, list):
-            raise place.error("must be a list")
-        found = [(place / number).read(self.item, item) for number, item in enumerate(value)]
-        return [item for item in found if item is not BROKEN]
+            raise location.error("must be a list")
+        read_items = [(location / number).read(self.item, item) for number, item in enumerate(value)]
+        return [item for item in read_items if item is not BROKEN]
 
     def merge(self, base: list[Any], later: list[Any]) -> list[Any]:
         return [*base, *later]
 
-    def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
-        return [*{repr(item): item for item in (*base, *own)}.values()]
+    def extend(self, base: list[Any], override: list[Any]) -> list[Any]:
+        return [*{repr(item): item for item in (*base, *override)}.values()]
 
     def to_api(self, value: list[Any]) -> list[Any]:
         return [self.item.to_api(item) for item in value]
@@ -376,19 +376,19 @@ class Items(FieldType):
 class TextOrItems(Items):
     """`dns: 1.1.1.1` means the same as a list with one item."""
 
-    def read(self, value: Any, place: Location) -> list[Any]:
-        return super().read([value] if isinstance(value, str) else value, place)
+    def read(self, value: Any, location: Location) -> list[Any]:
+        return super().read([value] if isinstance(value, str) else value, location)
 
 
 class Pair(Text):
     """`KEY=value`, or a key alone."""
 
-    def read(self, value: Any, place: Location) -> str:
+    def read(self, value: Any, location: Location) -> str:
         if isinstance(value, dict) and len(value) == 1:
-            raise place.error(f"must be a string: write {next(iter(value))}=VALUE, or no dash before it")
-        text = super().read(value, place)
+            raise location.error(f"must be a string: write {next(iter(value))}=VALUE, or no dash before it")
+        text = super().read(value, location)
         if text.partition("=")[0].endswith((" ", "\t")):
-            place.warn(BLANK_IN_NAME)
+            location.warn(BLANK_IN_NAME)
         return text
 
 
@@ -400,24 +400,24 @@ class Pairs(FieldType):
 
     is_collection = True
 
-    def read(self, value: Any, place: Location) -> dict[str, Any]:
+    def read(self, value: Any, location: Location) -> dict[str, Any]:
         if isinstance(value, list):
-            entries = Items(Pair()).read(value, place)
+            entries = Items(Pair()).read(value, location)
             split = [entry.partition("=") for entry in entries]
             return {key: text if equals else self.alone for key, equals, text in split}
         if not isinstance(value, dict):
-            raise place.error("must be a mapping or a list")
-        found = {
-            key: self.alone if item is None else (place / key).read(Value(), item)
+            raise location.error("must be a mapping or a list")
+        values_by_key = {
+            key: self.alone if item is None else (location / key).read(Value(), item)
             for key, item in value.items()
         }
-        return {key: item for key, item in found.items() if item is not BROKEN}
+        return {key: item for key, item in values_by_key.items() if item is not BROKEN}
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         return {**base, **later}
 
-    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-        return {**base, **own}
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
+        return {**base, **override}
 
 
 class Environment(Pairs):
@@ -437,10 +437,10 @@ class Environment(Pairs):
 class Options(Pairs):
     """Like Pairs, but never a list."""
 
-    def read(self, value: Any, place: Location) -> dict[str, Any]:
+    def read(self, value: Any, location: Location) -> dict[str, Any]:
         if not isinstance(value, dict):
-            raise place.error("must be a mapping")
-        return super().read(value, place)
+            raise location.error("must be a mapping")
+        return super().read(value, location)
 
 
 @dataclass(frozen=True)
@@ -454,57 +454,57 @@ class Record(FieldType):
 
     is_collection = True
 
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         if not isinstance(value, dict | None):
             glued = isinstance(value, str) and GLUED_KEY.match(value)
-            advice = f': write a space after "{glued[1]}:"' if glued else ""
-            raise place.error(f"must be a mapping{advice}")
-        inside = replace(place, records=(*place.records, (place.path, self)))
-        found = {}
+            hint = f': write a space after "{glued[1]}:"' if glued else ""
+            raise location.error(f"must be a mapping{hint}")
+        inside = replace(location, records=(*location.records, (location.path, self)))
+        values_by_key = {}
         for key, item in (value or {}).items():
             kind = self.fields.get(key)
             if kind is not None:
                 read = (inside / key).read(kind, item)
                 if not kind.is_absent(read):
-                    found[key] = read
+                    values_by_key[key] = read
                 elif not kind.is_collection:
-                    place.emptied.add((*place.path, key))
+                    location.emptied.add((*location.path, key))
             elif key in self.unused:
-                place.ignore(key)
+                location.ignore(key)
             elif key == EXTENSION:
                 (inside / key).warn_of_extension(item)
             elif not key.startswith("x-"):
-                place.findings.add(self._unknown_key_error(key, item, inside))
+                location.findings.add(self._unknown_key_error(key, item, inside))
         for key in self.required:
-            if key not in found:
-                raise place.error(f"{key} is required")
-            if found[key] is BROKEN:
+            if key not in values_by_key:
+                raise location.error(f"{key} is required")
+            if values_by_key[key] is BROKEN:
                 return BROKEN
-        return {key: item for key, item in found.items() if item is not BROKEN}
+        return {key: item for key, item in values_by_key.items() if item is not BROKEN}
 
-    def _unknown_key_error(self, key: str, item: Any, place: Location) -> ComposeError:
+    def _unknown_key_error(self, key: str, item: Any, location: Location) -> ComposeError:
         """Returns the error for an unknown key, in the words of Docker's client and with a suggestion."""
         reason = f"Additional property {key} is not allowed"
-        odd, meant = odd_character(key), self._suggested_path(key, place)
+        odd, meant = odd_character(key), self._suggested_path(key, location)
         if odd:
             reason += f": it has the character {odd}"
-        elif not place.path and isinstance(item, dict) and item.keys() & {"image", "build"}:
+        elif not location.path and isinstance(item, dict) and item.keys() & {"image", "build"}:
             reason += ": it looks like a service, which belongs below services:"
         elif meant:
-            is_here = meant[:-1] == place.path
+            is_here = meant[:-1] == location.path
             reason += f"; did you mean {meant[-1] if is_here else dotted(meant)}?"
-        text = f"{dotted(place.path) or '(root)'} {reason}"
-        return place.document.error((*place.path, key), text, reason=reason, about=meant)
+        text = f"{dotted(location.path) or '(root)'} {reason}"
+        return location.document.error((*location.path, key), text, reason=reason, about=meant)
 
-    def _suggested_path(self, key: str, place: Location) -> KeyPath:
+    def _suggested_path(self, key: str, location: Location) -> KeyPath:
         """The path that was probably meant: of the same key further in or out, or of a similar one here."""
         if inside := self._path_to(key):
-            return *place.path, *inside
-        for path, record in reversed(place.records):
+            return *location.path, *inside
+        for path, record in reversed(location.records):
             if key in record.fields:
                 return *path, key
         name = nearest(key, (*self.fields, *self.unused))
-        return (*place.path, name) if name else ()
+        return (*location.path, name) if name else ()
 
     def _path_to(self, key: str) -> KeyPath:
         """Returns the path to the key in this record or a nested one; empty if there is none."""
@@ -517,19 +517,19 @@ class Record(FieldType):
         both = {key: self.fields[key].merge(base[key], later[key]) for key in base if key in later}
         return {**base, **later, **both}
 
-    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-        both = {key: self.fields[key].extend(base[key], own[key]) for key in base if key in own}
-        return {**base, **own, **both}
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
+        both = {key: self.fields[key].extend(base[key], override[key]) for key in base if key in override}
+        return {**base, **override, **both}
 
     def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
         """Converts the fields that have an equivalent in Docker's API, and keys them by their API names."""
-        known = {key: kind for key, kind in self.fields.items() if kind.api and key in value}
-        return {kind.api: kind.to_api(value[key]) for key, kind in known.items()}
+        api_fields = {key: kind for key, kind in self.fields.items() if kind.api and key in value}
+        return {kind.api: kind.to_api(value[key]) for key, kind in api_fields.items()}
 
     def to_file(self, value: Mapping[str, Any]) -> dict[str, Any]:
-        known = {key: kind for key, kind in self.fields.items() if kind.api in value}
-        found = {key: kind.to_file(value[kind.api]) for key, kind in known.items()}
-        return {key: item for key, item in found.items() if not known[key].is_absent(item)}
+        api_fields = {key: kind for key, kind in self.fields.items() if kind.api in value}
+        values_by_key = {key: kind.to_file(value[kind.api]) for key, kind in api_fields.items()}
+        return {key: item for key, item in values_by_key.items() if not api_fields[key].is_absent(item)}
 
     def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
         for key, kind in self.fields.items():
@@ -548,28 +548,30 @@ class Named(FieldType):
 
     is_collection = True
 
-    def read(self, value: Any, place: Location) -> dict[str, Any]:
+    def read(self, value: Any, location: Location) -> dict[str, Any]:
         if value is None:
             return {}
         if not isinstance(value, dict):
-            raise place.error("must be a mapping")
+            raise location.error("must be a mapping")
         for name in value:
             if not _OBJECT_NAME.fullmatch(name):
-                place.findings.add(
-                    (place / name).error("is not a valid name: only [a-zA-Z0-9._-] are allowed")
+                location.findings.add(
+                    (location / name).error("is not a valid name: only [a-zA-Z0-9._-] are allowed")
                 )
-        found = {name: (place / name).read(self.item, item) for name, item in value.items()}
+        values_by_key = {name: (location / name).read(self.item, item) for name, item in value.items()}
         # Invalid objects are kept, empty, so that references to them are not errors too.
-        return {name: {} if item is BROKEN else item for name, item in found.items()}
+        return {name: {} if item is BROKEN else item for name, item in values_by_key.items()}
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         return {**base, **later}
 
-    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
         both = {
-            name: self.item.extend(base[name], own[name]) for name in base if base[name] and own.get(name)
+            name: self.item.extend(base[name], override[name])
+            for name in base
+            if base[name] and override.get(name)
         }
-        return {**base, **own, **both}
+        return {**base, **override, **both}
 
     def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
         return self.item.extensions(f"{path}.NAME")

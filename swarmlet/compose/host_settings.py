@@ -36,18 +36,18 @@ _RECURSIONS = {
 
 
 class _SizeOrUnlimited(Size):
-    def read(self, value: Any, place: Location) -> str:
-        return "-1" if value in (-1, "-1") else super().read(value, place)
+    def read(self, value: Any, location: Location) -> str:
+        return "-1" if value in (-1, "-1") else super().read(value, location)
 
 
 class _DeviceCount(Integer):
-    def read(self, value: Any, place: Location) -> int:
-        return -1 if isinstance(value, str) and value.lower() == "all" else super().read(value, place)
+    def read(self, value: Any, location: Location) -> int:
+        return -1 if isinstance(value, str) and value.lower() == "all" else super().read(value, location)
 
 
 class _Gpus(Items):
-    def read(self, value: Any, place: Location) -> list[Any]:
-        return super().read([{"count": -1}] if value == "all" else value, place)
+    def read(self, value: Any, location: Location) -> list[Any]:
+        return super().read([{"count": -1}] if value == "all" else value, location)
 
 
 def _short_device(text: str) -> dict[str, str]:
@@ -130,20 +130,20 @@ def to_file(template: Mapping[str, Any]) -> dict[str, Any]:
         if request.get("driver") == "cdi"
         for name in request.get("device_ids", ())
     ]
-    found = {
+    values = {
         "privileged": privileges.get("Privileged"),
         "devices": [*map(_DEVICE.to_file, privileges.get("Devices", ())), *cdi_devices],
         "gpus": [_gpu_to_file(request) for request in requests if "gpu" in request.get("capabilities", ())],
         "security_opt": [*_security_options(privileges)],
     }
-    found = _without_empty(found)
+    values = _without_empty(values)
     resources = template.get("Resources", {})
     if "MemorySwappiness" in resources:
-        found["mem_swappiness"] = resources["MemorySwappiness"]
+        values["mem_swappiness"] = resources["MemorySwappiness"]
     swap, memory = resources.get("SwapBytes"), resources.get("Limits", {}).get("MemoryBytes", 0)
     if swap is not None:
-        found["memswap_limit"] = -1 if swap == -1 else Size().to_file(memory + swap)
-    return found
+        values["memswap_limit"] = -1 if swap == -1 else Size().to_file(memory + swap)
+    return values
 
 
 def bind_options_to_file(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -183,8 +183,8 @@ def _gpu_to_file(request: Mapping[str, Any]) -> dict[str, Any]:
     return _without_empty({**request, "capabilities": capabilities})
 
 
-def _without_empty(found: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in found.items() if value}
+def _without_empty(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if value}
 
 
 def _security_options(privileges: Mapping[str, Any]) -> Iterator[str]:

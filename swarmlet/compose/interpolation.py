@@ -164,9 +164,9 @@ def _closing_braces(text: str, opening_or_closing: re.Pattern[str]) -> dict[int,
     """Maps the position after each opening brace to that of its closing brace."""
     closings: dict[int, int] = {}
     opened: list[int] = []
-    for found in opening_or_closing.finditer(text):
-        if found[0].endswith("{"):
-            opened.append(found.end())
-        elif found[0] == "}" and opened:
-            closings[opened.pop()] = found.start()
+    for match in opening_or_closing.finditer(text):
+        if match[0].endswith("{"):
+            opened.append(match.end())
+        elif match[0] == "}" and opened:
+            closings[opened.pop()] = match.start()
     return closings

@@ -51,13 +51,13 @@ class Budget:
 
 
 @contextmanager
-def located(place: str) -> Iterator[None]:
+def located(location: str) -> Iterator[None]:
     """Prefixes the message of a TooLarge from the block with the place, unless it already has one."""
     try:
         yield
     except TooLarge as error:
         if not error.is_located:
-            error.args, error.is_located = (f"{place}: {error}",), True
+            error.args, error.is_located = (f"{location}: {error}",), True
         raise
 
 

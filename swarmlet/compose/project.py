@@ -68,8 +68,8 @@ class Project:
         return [*unset, *self.findings.warnings(), *ignored_options(self.findings.ignored, DEPRECATED)]
 
     def section(self, name: str) -> Mapping[str, Any]:
-        found: Mapping[str, Any] = self.content.get(name, {})
-        return found
+        entries: Mapping[str, Any] = self.content.get(name, {})
+        return entries
 
     def name_of(self, kind: str, name: str) -> str:
         """An object's name in the cluster; `kind` is its section of the file: "networks", "volumes" ..."""
@@ -87,12 +87,12 @@ class Project:
     def refuse(self, path: KeyPath, text: str) -> None:
         """Records an error at `path` in the last file that has it, unless its value was already invalid."""
         if not any(path[: len(error)] == error for error in self.invalid_paths):
-            document, known = self._place_of(path)
-            self.findings.add(document.error(known, text))
+            document, nearest_path = self._place_of(path)
+            self.findings.add(document.error(nearest_path, text))
 
     def warn(self, path: KeyPath, text: str) -> None:
-        document, known = self._place_of(path)
-        self.findings.warn(document.name, document.line_of(known), text)
+        document, nearest_path = self._place_of(path)
+        self.findings.warn(document.name, document.line_of(nearest_path), text)
 
     def _place_of(self, path: KeyPath) -> tuple[Document, KeyPath]:
         """Finds the longest prefix of `path` in any file; returns the last such document and the prefix."""
@@ -237,10 +237,12 @@ class Reader:
             self.findings.add(problem)
         if self.interpolated:
             document = interpolate(document, self.variables, self.findings)
-        place = Location(document, self.findings, self.budget, set(), keeps_variables=not self.interpolated)
-        content = self.schema.read(document.content, place)
+        location = Location(
+            document, self.findings, self.budget, set(), keeps_variables=not self.interpolated
+        )
+        content = self.schema.read(document.content, location)
         return File(
-            document, directory, content, _by_service(document.replaced | place.emptied), place.emptied
+            document, directory, content, _by_service(document.replaced | location.emptied), location.emptied
         )
 
     def together(self, files: Sequence[File]) -> dict[str, Any]:
@@ -265,7 +267,8 @@ class Reader:
         }
         for kind in {"secrets", "configs"} & content.keys():
             content[kind] = {
-                name: self._with_absolute_path(file, "file", found) for name, found in content[kind].items()
+                name: self._with_absolute_path(file, "file", declaration)
+                for name, declaration in content[kind].items()
             }
         for number, include in enumerate(includes):
             try:
@@ -299,14 +302,14 @@ class Reader:
     def _merge_included(self, content: dict[str, Any], included: Mapping[str, Any]) -> None:
         """Adds included objects. Raises ComposeError if `content` has a different one of the same name."""
         for section in included.keys() & set(_INCLUDED):
-            own = content.get(section, {})
-            for name, found in included[section].items():
-                if name in own and own[name] != found:
+            local_objects = content.get(section, {})
+            for name, declaration in included[section].items():
+                if name in local_objects and local_objects[name] != declaration:
                     raise ComposeError(
                         f"{section}.{name} is defined here and in an included file: "
                         "change it in a file of its own, given with another --compose-file"
                     )
-            content[section] = {**included[section], **own}
+            content[section] = {**included[section], **local_objects}
 
     def _completed_service(self, file: File, name: str, replaced: Set[KeyPath]) -> dict[str, Any]:
         """Resolves a service's `extends` and environment. On an error, records it and returns {}."""
@@ -395,13 +398,13 @@ class Reader:
         `environment` wins over the env files, even if it is inherited.
         """
         entries = (entry.split("=", 1) for entries in service.pop("env_file", ()) for entry in entries)
-        given = {**dict(entries), **service.get("environment", {})}
-        if given:
+        environment = {**dict(entries), **service.get("environment", {})}
+        if environment:
             # Docker's rule: a variable without a value, or with an empty one, gets the user's own. Docker has
             # no `.env`, so that is not used for empty ones.
             service["environment"] = {
                 key: self._passed_on(key) if value is None else value or self._of_user(key)
-                for key, value in given.items()
+                for key, value in environment.items()
             }
         for owner in (service, service.get(EXTENSION, {})):
             for step in owner.get("pre_start", ()):
@@ -430,8 +433,12 @@ class Reader:
             return {**volume, "source": self.variables["HOME"] + source[1:]}
         return self._with_absolute_path(file, "source", volume)
 
-    def _with_absolute_path(self, file: File, key: str, found: dict[str, Any]) -> dict[str, Any]:
-        return {**found, key: self._absolute_path(file, found[key])} if key in found else found
+    def _with_absolute_path(self, file: File, key: str, declaration: dict[str, Any]) -> dict[str, Any]:
+        return (
+            {**declaration, key: self._absolute_path(file, declaration[key])}
+            if key in declaration
+            else declaration
+        )
 
     def _absolute_path(self, file: File, path: str) -> str:
         """Resolves a path that the file names. Unlike Compose, Docker's client does not expand `~` here."""
@@ -451,11 +458,11 @@ def without(content: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
 
 def _by_service(paths: Set[KeyPath]) -> dict[str, set[KeyPath]]:
     """Groups the paths below `services.NAME` by service, without that prefix."""
-    found: dict[str, set[KeyPath]] = {}
+    paths_by_service: dict[str, set[KeyPath]] = {}
     for path in paths:
         if len(path) > 2 and path[0] == "services":
-            found.setdefault(str(path[1]), set()).add(path[2:])
-    return found
+            paths_by_service.setdefault(str(path[1]), set()).add(path[2:])
+    return paths_by_service
 
 
 def _size(value: Any) -> tuple[int, int]:
@@ -482,9 +489,9 @@ def absolute(directory: Path, path: str) -> str:
 def _enabled(services: Mapping[str, Any], variables: Mapping[str, str]) -> dict[str, Any]:
     """The services without profiles, and those with a requested one."""
     requested = {profile.strip() for profile in variables.get(_PROFILES_VARIABLE, "").split(",")}
-    found = {}
+    enabled_services = {}
     for name, service in services.items():
         profiles = service.get("profiles", ())
         if not profiles or requested.intersection((*profiles, "*")):
-            found[name] = {key: value for key, value in service.items() if key != "profiles"}
-    return found
+            enabled_services[name] = {key: value for key, value in service.items() if key != "profiles"}
+    return enabled_services

@@ -47,27 +47,27 @@ Written = str | dict[str, Any]
 class Route(FieldType):
     """The field type of one route. A route without options is read as a string."""
 
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         try:
             if isinstance(value, str):
                 return route_text(parse_route(value))
             if not isinstance(value, dict) or not value.keys() & _LONG_FORM.fields.keys():
-                raise place.error(
+                raise location.error(
                     "must be a string like shop.example.com:8000, without a space after the colon"
                 )
-            return self._read_long_form(value, place)
+            return self._read_long_form(value, location)
         except InvalidArgument as error:
-            raise place.error(f"has an {error.message}") from None
+            raise location.error(f"has an {error.message}") from None
 
-    def _read_long_form(self, value: dict[str, Any], place: Location) -> Any:
+    def _read_long_form(self, value: dict[str, Any], location: Location) -> Any:
         for key in _ACCESS_CONTROL_KEYS:
             # For example, from a variable that is not set.
             if value.get(key, True) in ("", [], None):
-                raise (place / key).error("is empty, which would leave the route open to everybody")
-        found = _LONG_FORM.read(value, place)
-        if found is BROKEN or place.keeps_variables:
-            return found
-        return self.to_file(to_docker(canonical_route(_from_long_form(found))))
+                raise (location / key).error("is empty, which would leave the route open to everybody")
+        long_form = _LONG_FORM.read(value, location)
+        if long_form is BROKEN or location.keeps_variables:
+            return long_form
+        return self.to_file(to_docker(canonical_route(_from_long_form(long_form))))
 
     def to_api(self, value: Written) -> dict[str, Any]:
         return to_docker(parse_route(value) if isinstance(value, str) else _from_long_form(value))
@@ -76,12 +76,12 @@ class Route(FieldType):
         route = from_docker(pb.Route, value)
         if not route.HasField("options"):
             return route_text(route)
-        found = _TARGET.to_file(value) | _OPTIONS.to_file(value["Options"])
+        long_form = _TARGET.to_file(value) | _OPTIONS.to_file(value["Options"])
         if route.options.HasField("forward_auth"):
-            found["forward_auth"] = forward_auth_text(route.options.forward_auth)
+            long_form["forward_auth"] = forward_auth_text(route.options.forward_auth)
         if headers := route.options.forward_auth.headers:
-            found["forward_auth_headers"] = list(headers)
-        return found
+            long_form["forward_auth_headers"] = list(headers)
+        return long_form
 
 
 class Routes(Items):
@@ -90,8 +90,8 @@ class Routes(Items):
     def merge(self, base: list[Written], later: list[Written]) -> list[Written]:
         return [*{_host_and_path(route): route for route in (*base, *later)}.values()]
 
-    def extend(self, base: list[Written], own: list[Written]) -> list[Written]:
-        return self.merge(base, own)
+    def extend(self, base: list[Written], override: list[Written]) -> list[Written]:
+        return self.merge(base, override)
 
     def to_api(self, value: list[Written]) -> list[Any]:
         """Converts the routes, sorted as they are stored: by host and path."""

@@ -95,9 +95,9 @@ _DEPLOY_SHORTHANDS = {
 
 class _Rollout(Record):
     def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
-        found = {"Parallelism": 1, **super().to_api(value)}
+        api_values = {"Parallelism": 1, **super().to_api(value)}
         # Zero means the default, as when it is left out.
-        return {**found, "Monitor": found.get("Monitor") or None}
+        return {**api_values, "Monitor": api_values.get("Monitor") or None}
 
 
 _ROLLOUT = _Rollout(
@@ -338,25 +338,25 @@ LOGGING = Logging({"driver": Text(api="Name"), "options": Options(api="Options")
 
 
 class _Service(Record):
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         """Reads a service, and moves shorthand keys such as `mem_limit` and `scale` into `deploy`."""
         if isinstance(value, dict) and _FORBIDDEN in value:
-            place.findings.add((place / _FORBIDDEN).error(_WHY_FORBIDDEN))
-        found = super().read(value, place)
-        if found is BROKEN:
-            return found
+            location.findings.add((location / _FORBIDDEN).error(_WHY_FORBIDDEN))
+        long_form = super().read(value, location)
+        if long_form is BROKEN:
+            return long_form
         for key, path in _DEPLOY_SHORTHANDS.items():
-            if (*place.path, key) in place.emptied:
-                place.emptied.add((*place.path, "deploy", *path))
-            if key in found:
-                amount = found.pop(key)
-                inner = found.setdefault("deploy", {})
+            if (*location.path, key) in location.emptied:
+                location.emptied.add((*location.path, "deploy", *path))
+            if key in long_form:
+                amount = long_form.pop(key)
+                inner = long_form.setdefault("deploy", {})
                 for step in path[:-1]:
                     inner = inner.setdefault(step, {})
-                kept, to_api = inner.setdefault(path[-1], amount), self.fields[key].to_api
-                if not place.keeps_variables and to_api(kept) != to_api(amount):
-                    (place / key).warn(f"{key} is not used: deploy.{'.'.join(path)} wins")
-        return found
+                deploy_amount, to_api = inner.setdefault(path[-1], amount), self.fields[key].to_api
+                if not location.keeps_variables and to_api(deploy_amount) != to_api(amount):
+                    (location / key).warn(f"{key} is not used: deploy.{'.'.join(path)} wins")
+        return long_form
 
 
 SERVICE = _Service(
@@ -413,22 +413,22 @@ SERVICE = _Service(
 class _Declaration(Record):
     """A top-level network, volume, secret or config. An external one is always given a `name`."""
 
-    def read(self, value: Any, place: Location) -> Any:
-        found = super().read(value, place)
-        external = found.get("external")
+    def read(self, value: Any, location: Location) -> Any:
+        long_form = super().read(value, location)
+        external = long_form.get("external")
         if not external or isinstance(external, str):
-            return found
-        name = place.path[-1]
+            return long_form
+        name = location.path[-1]
         if isinstance(external, dict):
-            if "name" in found:
-                kind = str(place.path[0]).removesuffix("s")
-                raise place.error(f"{kind}.external.name and {kind}.name conflict; only use {kind}.name")
+            if "name" in long_form:
+                kind = str(location.path[0]).removesuffix("s")
+                raise location.error(f"{kind}.external.name and {kind}.name conflict; only use {kind}.name")
             name = external["name"]
         for key in ("driver", "driver_opts", "labels"):
-            if key in found and place.path[0] == "volumes":
+            if key in long_form and location.path[0] == "volumes":
                 conflict = f'conflicting parameters "external" and "{key}"'
-                raise place.error(f'has {conflict} specified for volume "{place.path[-1]}"')
-        return {"name": name, **found, "external": True}
+                raise location.error(f'has {conflict} specified for volume "{location.path[-1]}"')
+        return {"name": name, **long_form, "external": True}
 
 
 _COMMON = {"name": Text(), "external": External(), "labels": Pairs()}

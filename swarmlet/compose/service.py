@@ -171,13 +171,13 @@ class ServiceConverter:
         if any(step.get("per_replica") for step in steps):
             keys = ("pre_start",) if is_own else (schema.EXTENSION, "pre_start")
             self._refuse("pre_start runs once per rollout: per_replica is not supported", *keys)
-        found: list[dict[str, Any]] = schema.SERVICE.fields["pre_start"].to_api(steps)
-        for step in found:
+        api_steps: list[dict[str, Any]] = schema.SERVICE.fields["pre_start"].to_api(steps)
+        for step in api_steps:
             if step.get("Image"):
                 step["Image"] = with_tag(step["Image"])
             if step.get("Command") == []:
                 step["Command"] = [""]
-        return found
+        return api_steps
 
     def _cron_schedule(self) -> dict[str, Any] | None:
         if not self._extension.get("cron"):
@@ -219,7 +219,7 @@ class ServiceConverter:
         """The references to secrets or configs; their ids are known once they exist."""
         word = kind.removesuffix("s")
         declared = self._project.section(kind)
-        found: dict[tuple[str, int], dict[str, Any]] = {}
+        references_by_key: dict[tuple[str, int], dict[str, Any]] = {}
         for reference in self._service.get(kind, ()):
             source = reference.get("source", "")
             if source not in declared:
@@ -227,26 +227,26 @@ class ServiceConverter:
                 continue
             name, target = self._project.name_of(kind, source), reference.get("target") or source
             key = (target, reference.get("x-archive-part", 0))
-            if key in found:
+            if key in references_by_key:
                 self._refuse(f"duplicate {word} target for {name} not allowed", kind)
-            found[key] = {
+            references_by_key[key] = {
                 f"{word.capitalize()}Name": name,
                 "File": {**DEFAULT_FILE, **schema.FILE_REFERENCE.to_api(reference), "Name": target},
             }
             if variables := reference.get(schema.EXTENSION, {}).get("env"):
-                found[key]["Env"] = variables
-        return sorted(found.values(), key=lambda entry: str(entry[f"{word.capitalize()}Name"]))
+                references_by_key[key]["Env"] = variables
+        return sorted(references_by_key.values(), key=lambda entry: str(entry[f"{word.capitalize()}Name"]))
 
     def _credential_spec(self) -> dict[str, Any] | None:
-        given = self._service.get("credential_spec")
-        if not given:
+        settings = self._service.get("credential_spec")
+        if not settings:
             return None
-        if len(given) > 1:
-            both = " and ".join(f'"{key.capitalize()}"' for key in sorted(given))
+        if len(settings) > 1:
+            both = " and ".join(f'"{key.capitalize()}"' for key in sorted(settings))
             self._refuse(f"invalid credential spec: cannot specify both {both}", "credential_spec")
-        if "config" in given:
-            return {"Config": self._project.name_of("configs", given["config"])}
-        return {key.capitalize(): value for key, value in given.items()}
+        if "config" in settings:
+            return {"Config": self._project.name_of("configs", settings["config"])}
+        return {key.capitalize(): value for key, value in settings.items()}
 
     def _runtime_configs(self) -> list[dict[str, Any]]:
         """Configs that do not become files in the container."""
@@ -257,9 +257,9 @@ class ServiceConverter:
             self._refuse(f'undefined config "{source}"', "credential_spec")
         return [{"ConfigName": self._project.name_of("configs", source), "Runtime": {}}]
 
-    def _restart_policy(self, given: dict[str, Any] | None) -> dict[str, Any] | None:
+    def _restart_policy(self, declared_policy: dict[str, Any] | None) -> dict[str, Any] | None:
         """Returns the given policy, or else the one from `restart`, with `restart_max_delay` added."""
-        policy, max_delay = given or self._container_restart(), self._extras.get("MaxDelay")
+        policy, max_delay = declared_policy or self._container_restart(), self._extras.get("MaxDelay")
         return policy if max_delay is None else {**(policy or {}), "MaxDelay": max_delay}
 
     def _container_restart(self) -> dict[str, Any] | None:
@@ -267,8 +267,8 @@ class ServiceConverter:
         text = self._service.get("restart", "no")
         match = _RESTART.fullmatch(text)
         if match is None or (match[2] and match[1] != "on-failure"):
-            known = "use one of 'no', 'always', 'on-failure', or 'unless-stopped'"
-            self._refuse(f"invalid restart policy: {text}; {known}", "restart")
+            hint = "use one of 'no', 'always', 'on-failure', or 'unless-stopped'"
+            self._refuse(f"invalid restart policy: {text}; {hint}", "restart")
             return None
         if match[1] == "no" and self._must_complete:
             return {"Condition": "none"}
@@ -299,17 +299,17 @@ def _mount(volume: Mapping[str, Any], project: Project) -> dict[str, Any]:
         raise ValueError("invalid tmpfs source, source must be empty")
     if kind not in ("tmpfs", "volume") and not source:
         raise ValueError(f"invalid {kind} source, source cannot be empty")
-    found = {**schema.MOUNT.to_api(volume), "Type": kind}
+    api_mount = {**schema.MOUNT.to_api(volume), "Type": kind}
     # Volumes without a name have no options.
-    options = found.pop("VolumeOptions", {})
+    options = api_mount.pop("VolumeOptions", {})
     is_group = kind == "cluster" and source.startswith("group:")
     if kind in ("volume", "cluster") and source and not is_group:
         if source not in project.section("volumes"):
             raise ValueError(f'undefined volume "{source}"')
-        found["Source"] = project.name_of("volumes", source)
+        api_mount["Source"] = project.name_of("volumes", source)
     if kind == "volume" and source:
-        found["VolumeOptions"] = {**options, **_volume_options(source, project)}
-    return found
+        api_mount["VolumeOptions"] = {**options, **_volume_options(source, project)}
+    return api_mount
 
 
 def _volume_options(source: str, project: Project) -> dict[str, Any]:

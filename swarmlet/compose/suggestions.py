@@ -11,9 +11,9 @@ _SIMILARITY_MIN = 0.65
 _PREFIX_LENGTH_MIN = 3
 
 
-def nearest(key: str, known: Iterable[str]) -> str:
+def nearest(key: str, known_keys: Iterable[str]) -> str:
     """The known key that is most similar to `key`, or "" if none is."""
-    by_form = {_normalize(name): name for name in known}
+    by_form = {_normalize(name): name for name in known_keys}
     desired = _normalize(key)
     closest = difflib.get_close_matches(desired, by_form, n=1, cutoff=_SIMILARITY_MIN)
     longer = (

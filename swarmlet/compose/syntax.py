@@ -78,22 +78,22 @@ def split_command(text: str) -> list[str]:
 class Command(FieldType):
     needs_value = False
 
-    def read(self, value: Any, place: Location) -> list[str]:
+    def read(self, value: Any, location: Location) -> list[str]:
         if value is None:
             return []
         if not isinstance(value, str):
-            return Items(Text()).read(value, place)
+            return Items(Text()).read(value, location)
         try:
             return split_command(value)
         except ValueError as error:
-            raise place.error(f"is not a valid command: {error}") from None
+            raise location.error(f"is not a valid command: {error}") from None
 
 
 class Entrypoint(Command):
     """An empty one differs from a missing one: it replaces the inherited entrypoint."""
 
-    def read(self, value: Any, place: Location) -> Any:
-        return None if value is None else super().read(value, place)
+    def read(self, value: Any, location: Location) -> Any:
+        return None if value is None else super().read(value, location)
 
     def is_absent(self, value: Any) -> bool:
         return value is None
@@ -102,18 +102,18 @@ class Entrypoint(Command):
 class HealthTest(FieldType):
     needs_value = False
 
-    def read(self, value: Any, place: Location) -> list[str]:
+    def read(self, value: Any, location: Location) -> list[str]:
         if not isinstance(value, str):
-            return Items(Text()).read(value, place)
+            return Items(Text()).read(value, location)
         if value == "NONE":
-            place.warn(NONE_AS_COMMAND)
+            location.warn(NONE_AS_COMMAND)
         return ["CMD-SHELL", value]
 
 
 class Healthcheck(Record):
-    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-        inherited = {key: value for key, value in base.items() if key != "test" or "disable" not in own}
-        return super().extend(inherited, own)
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
+        inherited = {key: value for key, value in base.items() if key != "test" or "disable" not in override}
+        return super().extend(inherited, override)
 
     def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
         return {"Test": ["NONE"]} if value.get("disable") else super().to_api(value)
@@ -125,21 +125,21 @@ class Healthcheck(Record):
 class Hosts(Items):
     """`name:address`, from a list, or from a mapping of names to one address or a list of them."""
 
-    def read(self, value: Any, place: Location) -> list[str]:
+    def read(self, value: Any, location: Location) -> list[str]:
         if isinstance(value, dict):
             single = {host: address for host, address in value.items() if not isinstance(address, list)}
-            pairs = list(Pairs().read(single, place).items())
+            pairs = list(Pairs().read(single, location).items())
             for host in (host for host in value if host not in single):
-                pairs += ((host, address) for address in Items(Text()).read(value[host], place / host))
+                pairs += ((host, address) for address in Items(Text()).read(value[host], location / host))
             return sorted(f"{host}:{_strip_brackets(str(address))}" for host, address in pairs)
-        found = []
-        for entry in super().read(value, place):
+        host_entries = []
+        for entry in super().read(value, location):
             host, separator, address = entry.partition("=" if "=" in entry else ":")
             if separator:
-                found.append(f"{host}:{_strip_brackets(address)}")
+                host_entries.append(f"{host}:{_strip_brackets(address)}")
             else:
-                place.warn(HOST_WITHOUT_ADDRESS)
-        return found
+                location.warn(HOST_WITHOUT_ADDRESS)
+        return host_entries
 
     def to_api(self, value: list[str]) -> list[str]:
         """Converts the entries to lines as in /etc/hosts."""
@@ -160,13 +160,13 @@ class TextOr(FieldType):
     record: Record
     expand: Callable[[str], dict[str, Any]]
 
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         if not isinstance(value, str):
-            return self.record.read(value, place)
+            return self.record.read(value, location)
         try:
             return self.expand(value)
         except ValueError as error:
-            raise place.error(f"has an invalid spec: {value}: {error}") from None
+            raise location.error(f"has an invalid spec: {value}: {error}") from None
 
     def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
         return self.record.extensions(path)
@@ -175,16 +175,18 @@ class TextOr(FieldType):
 class EntryExtension(Record):
     """The `x-swarmlet` of a port or a mount. Mistakes are only warnings, since deployed files have them."""
 
-    def read(self, value: Any, place: Location) -> Any:
-        given = value if isinstance(value, dict) else {}
-        known = {key: item for key, item in given.items() if key in self.fields}
-        if known != value and value is not None:
-            place.warn_of_extension({key: item for key, item in given.items() if key not in known})
+    def read(self, value: Any, location: Location) -> Any:
+        entry_values = value if isinstance(value, dict) else {}
+        supported_values = {key: item for key, item in entry_values.items() if key in self.fields}
+        if supported_values != value and value is not None:
+            location.warn_of_extension(
+                {key: item for key, item in entry_values.items() if key not in supported_values}
+            )
         trial = Diagnostics()
-        found = super().read(known, replace(place, findings=trial))
+        long_form = super().read(supported_values, replace(location, findings=trial))
         for problem in trial.problems:
-            place.warn(f"{EXTENSION}.{problem.path[-1]} is not used: it {problem.reason}")
-        return found
+            location.warn(f"{EXTENSION}.{problem.path[-1]} is not used: it {problem.reason}")
+        return long_form
 
 
 @dataclass(frozen=True)
@@ -193,14 +195,14 @@ class Unique(TextOrItems):
 
     key: Callable[[Any], Hashable] = repr
 
-    def read(self, value: Any, place: Location) -> list[Any]:
-        return self.extend([], super().read(value, place))
+    def read(self, value: Any, location: Location) -> list[Any]:
+        return self.extend([], super().read(value, location))
 
     def merge(self, base: list[Any], later: list[Any]) -> list[Any]:
         return self.extend(base, later)
 
-    def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
-        return [*{self.key(item): item for item in (*base, *own)}.values()]
+    def extend(self, base: list[Any], override: list[Any]) -> list[Any]:
+        return [*{self.key(item): item for item in (*base, *override)}.values()]
 
 
 @dataclass(frozen=True)
@@ -210,11 +212,11 @@ class Keyed(Items):
     key: str
 
     def merge(self, base: list[dict[str, Any]], later: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        found = {self._key_of(entry): entry for entry in (*base, *later)}
-        return [found[key] for key in sorted(found)]
+        entries_by_key = {self._key_of(entry): entry for entry in (*base, *later)}
+        return [entries_by_key[key] for key in sorted(entries_by_key)]
 
-    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        return self.merge(base, own)
+    def extend(self, base: list[dict[str, Any]], override: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        return self.merge(base, override)
 
     def _key_of(self, entry: dict[str, Any] | str) -> str:
         """The value of `key`; the whole entry if it is a text, which still has variables."""
@@ -227,9 +229,9 @@ class FileReferences(Keyed):
 
     directory: str
 
-    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        found = {self._container_path(entry): entry for entry in (*base, *own)}
-        return sorted(found.values(), key=self._key_of)
+    def extend(self, base: list[dict[str, Any]], override: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        entries_by_path = {self._container_path(entry): entry for entry in (*base, *override)}
+        return sorted(entries_by_path.values(), key=self._key_of)
 
     def _container_path(self, entry: dict[str, Any] | str) -> str:
         name = entry if isinstance(entry, str) else entry.get("target") or entry["source"]
@@ -237,11 +239,11 @@ class FileReferences(Keyed):
 
 
 class Ports(Items):
-    def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
+    def read(self, value: Any, location: Location) -> list[dict[str, Any]]:
         if isinstance(value, list):
-            with located(f"{place.document.name}:{place.document.line_of(place.path)}"):
-                place.budget.ports.use(sum(map(_count_ports, value)), "counting each port of a range")
-        entries = super().read(value, place)
+            with located(f"{location.document.name}:{location.document.line_of(location.path)}"):
+                location.budget.ports.use(sum(map(_count_ports, value)), "counting each port of a range")
+        entries = super().read(value, location)
         return [port for entry in entries for port in (entry if isinstance(entry, list) else [entry])]
 
     def merge(self, base: list[dict[str, Any]], later: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -251,12 +253,12 @@ class Ports(Items):
         """
         return _override_ports(base, later, _published_as)
 
-    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def extend(self, base: list[dict[str, Any]], override: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Merges by published port and host address.
 
         Compose keeps two targets for one published port, and then cannot start the service.
         """
-        return _override_ports(base, own, lambda port: (_published_as(port), _host_mode_address(port)))
+        return _override_ports(base, override, lambda port: (_published_as(port), _host_mode_address(port)))
 
 
 def _override_ports(
@@ -293,27 +295,29 @@ class Port(FieldType):
 
     record: Record
 
-    def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
+    def read(self, value: Any, location: Location) -> list[dict[str, Any]]:
         if isinstance(value, dict):
-            return self._read_long_form(value, place)
+            return self._read_long_form(value, location)
         if isinstance(value, float):
-            raise place.error(f'is the number {value:g}: write "HOST:CONTAINER", in quotes')
+            raise location.error(f'is the number {value:g}: write "HOST:CONTAINER", in quotes')
         if not isinstance(value, str | int) or isinstance(value, bool):
-            raise place.error("must be a number, a string or a mapping")
-        Value().read(value, place)
+            raise location.error("must be a number, a string or a mapping")
+        Value().read(value, location)
         try:
             return [_to_long_form(port) for port in parse_port(str(value))]
         except ValueError as error:
-            raise place.error(f"is not a valid port: {error}") from None
+            raise location.error(f"is not a valid port: {error}") from None
 
-    def _read_long_form(self, entry: dict[str, Any], place: Location) -> list[dict[str, Any]]:
+    def _read_long_form(self, entry: dict[str, Any], location: Location) -> list[dict[str, Any]]:
         published = entry.get("published")
         if isinstance(published, str) and re.fullmatch(r"[0-9]{1,20}-[0-9]{1,20}", published):
             first, last = (int(end) for end in published.split("-"))
             if not first <= last <= 65535:
-                raise (place / "published").error("is not a valid port range")
-            return [self.record.read({**entry, "published": port}, place) for port in range(first, last + 1)]
-        return [self.record.read(entry, place)]
+                raise (location / "published").error("is not a valid port range")
+            return [
+                self.record.read({**entry, "published": port}, location) for port in range(first, last + 1)
+            ]
+        return [self.record.read(entry, location)]
 
     def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
         return self.record.extensions(path)
@@ -328,7 +332,7 @@ def _published_as(port: dict[str, Any] | str) -> tuple[int, str, int]:
 
 
 def _to_long_form(port: pb.PortConfig) -> dict[str, Any]:
-    found = {
+    long_form = {
         "mode": word_of(pb.PublishMode, port.publish_mode),
         "target": port.target_port,
         "published": port.published_port,
@@ -336,19 +340,19 @@ def _to_long_form(port: pb.PortConfig) -> dict[str, Any]:
         # "[::]:80:80" has always stood for all addresses here.
         "host_ip": "" if port.host_ip == "::" else port.host_ip,
     }
-    return {key: value for key, value in found.items() if value}
+    return {key: value for key, value in long_form.items() if value}
 
 
 class Mount(TextOr):
     """An entry of `volumes`. Unsupported options of the short syntax are reported as ignored."""
 
-    def read(self, value: Any, place: Location) -> Any:
-        found = super().read(value, place)
+    def read(self, value: Any, location: Location) -> Any:
+        long_form = super().read(value, location)
         options = value.split(":")[2].split(",") if isinstance(value, str) and value.count(":") == 2 else ()
         for option in options:
-            if option not in ("ro", "rw", "nocopy", *found.get("bind", {}).values()):
-                place.ignore(option)
-        return found
+            if option not in ("ro", "rw", "nocopy", *long_form.get("bind", {}).values()):
+                location.ignore(option)
+        return long_form
 
 
 def split_volume(spec: str) -> dict[str, Any]:
@@ -361,45 +365,45 @@ def split_volume(spec: str) -> dict[str, Any]:
     if len(parts) == 1:
         return {"type": "volume", "target": spec}
     source, target, *options = parts
-    found: dict[str, Any] = {
+    long_form: dict[str, Any] = {
         "type": "bind" if source[0] in "./~" else "volume",
         "source": source,
         "target": target,
     }
     for option in options[0].split(",") if options else ():
         if option == "ro":
-            found["read_only"] = True
+            long_form["read_only"] = True
         elif option == "nocopy":
-            found["volume"] = {"nocopy": True}
+            long_form["volume"] = {"nocopy": True}
         elif option in PROPAGATIONS:
-            found["bind"] = {"propagation": option}
-    return found
+            long_form["bind"] = {"propagation": option}
+    return long_form
 
 
 class Attachments(Named):
     """The networks of a service; None for one without settings."""
 
-    def read(self, value: Any, place: Location) -> dict[str, Any]:
+    def read(self, value: Any, location: Location) -> dict[str, Any]:
         if isinstance(value, list):
-            return dict.fromkeys(Items(Text()).read(value, place))
-        return {name: settings or None for name, settings in super().read(value, place).items()}
+            return dict.fromkeys(Items(Text()).read(value, location))
+        return {name: settings or None for name, settings in super().read(value, location).items()}
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         both = {name: {**(base.get(name) or {}), **settings} for name, settings in later.items() if settings}
         return {**later, **base, **both}
 
-    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-        return {name: settings or base.get(name) for name, settings in super().extend(base, own).items()}
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
+        return {name: settings or base.get(name) for name, settings in super().extend(base, override).items()}
 
 
 class Ulimit(FieldType):
     """A ulimit: one number, or a mapping with `soft` and `hard`."""
 
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         number = Count(least=-1)
         if isinstance(value, dict):
-            return Record({"soft": number, "hard": number}, required=("soft", "hard")).read(value, place)
-        return number.read(value, place)
+            return Record({"soft": number, "hard": number}, required=("soft", "hard")).read(value, location)
+        return number.read(value, location)
 
 
 class Ulimits(Named):
@@ -423,10 +427,10 @@ class Spread(Text):
 class Dependencies(Named):
     """The services that a service depends on, and the condition for each."""
 
-    def read(self, value: Any, place: Location) -> dict[str, Any]:
+    def read(self, value: Any, location: Location) -> dict[str, Any]:
         if isinstance(value, list):
-            return {name: {"condition": "service_started"} for name in Items(Text()).read(value, place)}
-        return super().read(value, place)
+            return {name: {"condition": "service_started"} for name in Items(Text()).read(value, location)}
+        return super().read(value, location)
 
 
 class Logging(Record):
@@ -435,8 +439,8 @@ class Logging(Record):
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         return later if _differ_in_driver(base, later) else super().merge(base, later)
 
-    def extend(self, base: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-        return own if _differ_in_driver(base, own) else super().extend(base, own)
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
+        return override if _differ_in_driver(base, override) else super().extend(base, override)
 
 
 def _differ_in_driver(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
@@ -446,7 +450,7 @@ def _differ_in_driver(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
 class External(FieldType):
     """Whether the object is created outside the stack. The older form, `{name: ...}`, stays a mapping."""
 
-    def read(self, value: Any, place: Location) -> bool | dict[str, Any]:
+    def read(self, value: Any, location: Location) -> bool | dict[str, Any]:
         if isinstance(value, dict):
-            return Record({"name": Text()}).read(value, place) or True
-        return Flag().read(value, place)
+            return Record({"name": Text()}).read(value, location) or True
+        return Flag().read(value, location)

@@ -45,13 +45,13 @@ def validate(project: Project, stack: Stack) -> None:
 
 
 def _run_check(
-    project: Project, place: KeyPath, subject: str, check: Callable[..., object], spec: Message
+    project: Project, key_path: KeyPath, subject: str, check: Callable[..., object], spec: Message
 ) -> None:
-    """Runs the check on a copy of the spec, and records its error at `place`."""
+    """Runs the check on a copy of the spec, and records its error at `key_path`."""
     try:
         check(deepcopy(spec))
     except SwarmletError as error:
-        project.refuse(place, f"{subject}: {error}")
+        project.refuse(key_path, f"{subject}: {error}")
 
 
 def _validate_service(spec: pb.ServiceSpec) -> None:
@@ -72,12 +72,16 @@ def _validate_network(spec: pb.NetworkSpec) -> None:
 
 def _check_passwords(project: Project, stack: Stack) -> None:
     """Records an error for each of the stack's `basic_auth` secrets that is not a valid password file."""
-    own = {secret.name: secret for secret in stack.secrets}
+    secrets_by_name = {secret.name: secret for secret in stack.secrets}
     for name, service in stack.services.items():
-        for secret in filter(None, map(own.get, password_secrets(service))):
-            place = ("services", name, EXTENSION, "routes")
+        for secret in filter(None, map(secrets_by_name.get, password_secrets(service))):
+            key_path = ("services", name, EXTENSION, "routes")
             _run_check(
-                project, place, f"service {name}", lambda spec: read_passwords(spec.name, spec.data), secret
+                project,
+                key_path,
+                f"service {name}",
+                lambda spec: read_passwords(spec.name, spec.data),
+                secret,
             )
 
 

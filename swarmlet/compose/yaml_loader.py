@@ -115,8 +115,8 @@ class Document:
 
     def line_of(self, path: KeyPath) -> int:
         """The line of the value at `path`, or of the nearest one around it."""
-        known = next((path[:end] for end in range(len(path), 0, -1) if path[:end] in self.lines), ())
-        return self.lines.get(known, 1)
+        nearest_path = next((path[:end] for end in range(len(path), 0, -1) if path[:end] in self.lines), ())
+        return self.lines.get(nearest_path, 1)
 
     def error(self, path: KeyPath, text: str, *, reason: str = "", about: KeyPath = ()) -> ComposeError:
         """An error with `text`, and the file and line of the value at `path` or of the nearest around it.
@@ -287,7 +287,7 @@ class _Builder:
             self._open.discard(id(node))
 
     def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        mapping: dict[str, Any] = {}
         defined: dict[str, int] = {}
         merged: list[yaml.Node] = []
         for key_node, value_node in node.value:
@@ -308,13 +308,13 @@ class _Builder:
             if value_node.tag == _RESET:
                 self._budget.values.use(1, self._cause)
             else:
-                found[key] = self.build(value_node, (*path, key))
+                mapping[key] = self.build(value_node, (*path, key))
         for value_node in merged:
             for source in self._merge_sources(value_node):
                 for key, value in self.build(source, path).items():
                     if key not in defined:
-                        found.setdefault(key, value)
-        return found
+                        mapping.setdefault(key, value)
+        return mapping
 
     def _key(self, node: yaml.Node) -> str:
         if not isinstance(node, yaml.ScalarNode):

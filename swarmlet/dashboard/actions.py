@@ -131,8 +131,10 @@ async def act(request: web.Request) -> web.Response:
 
 def _redacted_body(body: Mapping[str, Any]) -> str:
     """Returns the request body for the log, shortened and without what may be a secret."""
-    shown = {key: _HIDDEN if key in _SECRET_KEYS else value for key, value in body.items() if key != "do"}
-    text = json.dumps(shown, ensure_ascii=False)
+    redacted_fields = {
+        key: _HIDDEN if key in _SECRET_KEYS else value for key, value in body.items() if key != "do"
+    }
+    text = json.dumps(redacted_fields, ensure_ascii=False)
     return text if len(text) <= _LOGGED_LENGTH_MAX else f"{text[:_LOGGED_LENGTH_MAX]}{_HIDDEN}"
 
 
@@ -202,11 +204,11 @@ async def _update(requested: ActionRequest) -> Warnings:
             pinned = PinnedImage(template.container_spec.image, tuple(template.placement.platforms))
             pinned.apply_to(spec.task_template)
         replaced = {*changed, *removed}
-        kept = [entry for entry in container.env if entry.partition("=")[0] not in replaced]
+        retained_variables = [entry for entry in container.env if entry.partition("=")[0] not in replaced]
         added = [f"{name}={value}" for name, value in changed.items()]
         if changed or removed:
             del container.env[:]
-            container.env.extend([*kept, *added])
+            container.env.extend([*retained_variables, *added])
 
     if image:
         edited = deepcopy(service.spec)
@@ -231,8 +233,8 @@ async def _restart_service(requested: ActionRequest) -> Warnings:
 async def _rebalance_services(requested: ActionRequest) -> Warnings:
     """Rebalances the service, or with "all" every replicated one."""
     if requested.body.get("all") is True:
-        listed = (await send_request(requested.control, "list_services")).services
-        services = [service for service in listed if service.spec.mode.HasField("replicated")]
+        all_services = (await send_request(requested.control, "list_services")).services
+        services = [service for service in all_services if service.spec.mode.HasField("replicated")]
         requested.require_seen("A service", services)
     else:
         services = [await requested.read("service")]
@@ -287,33 +289,37 @@ def _removing(kind: str) -> Action:
 async def _read_stack(requested: ActionRequest) -> dict[str, Any]:
     """Returns the stack's objects by kind. Raises FailedPrecondition if the user saw others."""
     filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={text_in(requested.body, 'id')}"])]
-    found = {
+    objects_by_kind = {
         kind: getattr(await send_request(requested.control, f"list_{kind}s", filters=filters), f"{kind}s")
         for kind in ("service", "secret", "config", "network")
     }
-    requested.require_seen("This stack", (value for objects in found.values() for value in objects))
-    return found
+    requested.require_seen("This stack", (value for objects in objects_by_kind.values() for value in objects))
+    return objects_by_kind
 
 
 async def _remove_stack(requested: ActionRequest) -> Warnings:
     """Removes the stack, each service before those it depends on. Networks that tasks are still on stay."""
     stack, control = text_in(requested.body, "id"), requested.control
-    found = await _read_stack(requested)
-    if not any(found.values()):
+    objects_by_kind = await _read_stack(requested)
+    if not any(objects_by_kind.values()):
         raise NotFound(f"nothing found in stack: {stack}")
-    await requested.check_losses(removed_service_ids=[service.id for service in found["service"]])
+    await requested.check_losses(removed_service_ids=[service.id for service in objects_by_kind["service"]])
     warnings = []
     async with recorded(control, stack, "rm") as cluster:
-        *dependents, found["service"] = await removal_order(cluster, stack, found["service"])
+        *dependents, objects_by_kind["service"] = await removal_order(
+            cluster, stack, objects_by_kind["service"]
+        )
         for group in dependents:
             for service in group:
                 await cluster("remove_service", service_id=service.id)
             await until_ended(control, stack, {service.spec.name for service in group})
-        for kind, objects in found.items():
-            if kind == "network" and objects and found["service"]:
+        for kind, objects in objects_by_kind.items():
+            if kind == "network" and objects and objects_by_kind["service"]:
                 # A network that a late task is on gets its warning below.
                 with suppress(FailedPrecondition):
-                    await until_ended(control, stack, {service.spec.name for service in found["service"]})
+                    await until_ended(
+                        control, stack, {service.spec.name for service in objects_by_kind["service"]}
+                    )
             for resource in objects:
                 try:
                     await cluster(f"remove_{kind}", **{f"{kind}_id": resource.id})

@@ -113,8 +113,10 @@ async def _logout(request: web.Request) -> web.Response:
     await response.prepare(request)
     await response.write_eof()
     # A token stays valid, so the checks of these connections would not end them.
-    own = [tab for tab, cookie in request.app[PARTS].tabs.items() if cookie == cookies.cookie_of(request)]
-    await asyncio.gather(*map(websocket.log_out, own))
+    session_tabs = [
+        tab for tab, cookie in request.app[PARTS].tabs.items() if cookie == cookies.cookie_of(request)
+    ]
+    await asyncio.gather(*map(websocket.log_out, session_tabs))
     return response
 
 

@@ -36,12 +36,12 @@ class Assets(dict[str, Asset]):
 
     def __init__(self) -> None:
         static = Path(__file__).with_name("static")
-        found = {str(file.relative_to(static)): file.read_bytes() for file in static.rglob("*.*")}
+        contents_by_name = {str(file.relative_to(static)): file.read_bytes() for file in static.rglob("*.*")}
         digest = hashlib.sha256()
-        for name in sorted(found):
-            digest.update(name.encode() + b"\0" + found[name])
+        for name in sorted(contents_by_name):
+            digest.update(name.encode() + b"\0" + contents_by_name[name])
         self.base = f"/static/{digest.hexdigest()[:16]}"
-        for name, body in found.items():
+        for name, body in contents_by_name.items():
             suffix = Path(name).suffix
             if suffix == ".html":
                 body = body.replace(_BASE.encode(), self.base.encode())

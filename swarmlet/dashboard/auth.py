@@ -122,7 +122,7 @@ class Authenticator:
     def _revoke(self, identifier: str, until: float) -> None:
         """Marks a session or handoff token as revoked until that time, and drops expired marks."""
         now = time.time()
-        self._revoked = {known: ends for known, ends in self._revoked.items() if ends > now} | {
+        self._revoked = {revoked_id: ends for revoked_id, ends in self._revoked.items() if ends > now} | {
             identifier: until
         }
 
@@ -164,8 +164,8 @@ def _issue_secret(
 ) -> str:
     """Stores a link or session under a new secret, which it returns. Evicts expired and excess entries."""
     now = time.monotonic()
-    for known in [known for known, entry in entries.items() if entry.ends <= now]:
-        del entries[known]
+    for stale_key in [stale_key for stale_key, entry in entries.items() if entry.ends <= now]:
+        del entries[stale_key]
     while len(entries) >= LINKS_MAX:
         del entries[next(iter(entries))]
     secret = secrets.token_urlsafe(32)

@@ -60,12 +60,12 @@ class PageProgress:
         return self.failure(key) is None and key in self._up
 
     def has_succeeded(self, key: str) -> bool:
-        ended = self._finished_watch(key)
-        return ended is not None and ended.result() is None
+        finished_task = self._finished_watch(key)
+        return finished_task is not None and finished_task.result() is None
 
     def failure(self, key: str) -> str | None:
-        ended = self._finished_watch(key)
-        return None if ended is None else ended.result()
+        finished_task = self._finished_watch(key)
+        return None if finished_task is None else finished_task.result()
 
     async def wait(self, is_enough: Callable[[], bool]) -> None:
         while not is_enough():
@@ -98,9 +98,9 @@ async def until_ended(control: ControlInterface, stack: str, names: Set[str]) ->
 
     Raises FailedPrecondition if one does not end in time.
     """
-    own = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
-    tasks = (await control.list_tasks(pb.ListTasksRequest(filters=own))).tasks
-    services = (await control.list_services(pb.ListServicesRequest(filters=own))).services
+    stack_filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
+    tasks = (await control.list_tasks(pb.ListTasksRequest(filters=stack_filters))).tasks
+    services = (await control.list_services(pb.ListServicesRequest(filters=stack_filters))).services
     ending = EndingTasks(task for task in of_removed_services(tasks, services) if task.service_name in names)
 
     async def watch_tasks() -> None:
@@ -121,8 +121,8 @@ async def until_ended(control: ControlInterface, stack: str, names: Set[str]) ->
     if not ending.left:
         return
     timeout = asyncio.sleep(ending.grace_seconds + ENDING_TIMEOUT_SECONDS)
-    for ended in await first_of(watch_tasks(), poll_nodes(), timeout):
-        ended.result()
+    for finished_task in await first_of(watch_tasks(), poll_nodes(), timeout):
+        finished_task.result()
     if ending.left:
         raise FailedPrecondition(f"{ending.describe_late()}: try again later")
 
@@ -174,8 +174,8 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
                     await changed.wait()
 
     try:
-        for ended in await first_of(read(), poll_nodes(), evaluate()):
-            ended.result()
+        for finished_task in await first_of(read(), poll_nodes(), evaluate()):
+            finished_task.result()
     except GaveUp as error:
         raise FailedPrecondition(f"is not up after {timeout}: {'; '.join(error.reasons)}") from None
     except NotConverged as error:

@@ -69,12 +69,12 @@ async def inspect(request: web.Request) -> web.Response:
     stored = getattr(await send_request(control, f"get_{kind}", reference=request.match_info["id"]), kind)
 
     def as_json() -> str:
-        found = to_docker(stored)
+        document = to_docker(stored)
         if access.role != pb.ACCESS_ROLE_OPERATOR:
-            found = masked(found, _HIDDEN)
-            if "Data" in found.get("Spec", {}):
-                found["Spec"]["Data"] = ""
-        return json.dumps(found)
+            document = masked(document, _HIDDEN)
+            if "Data" in document.get("Spec", {}):
+                document["Spec"]["Data"] = ""
+        return json.dumps(document)
 
     is_large = stored.ByteSize() > _SMALL_BYTES_MAX
     return web.json_response(text=await request.app[PARTS].worker.run(as_json) if is_large else as_json())
@@ -92,7 +92,7 @@ async def history(request: web.Request) -> web.Response:
     """A service's revisions, each with what it changed, and with what going back to it would change."""
     access, control = await access_of(request), await control_of(request, CallOptions(may_be_stale=True))
     try:
-        listed = await control.list_revisions(pb.ListRevisionsRequest(reference=request.match_info["id"]))
+        response = await control.list_revisions(pb.ListRevisionsRequest(reference=request.match_info["id"]))
     except (NotFound, FailedPrecondition) as error:
         # The service has just been removed, or the swarm has older managers.
         return web.json_response({"error": error.message})
@@ -107,13 +107,13 @@ async def history(request: web.Request) -> web.Response:
                 "summary": entry.summary,
                 "obstacle": entry.revision.obstacle,
                 "changes": lines(entry.changes),
-                "undo": lines(changes_between(listed.revisions[-1], entry.revision)),
+                "undo": lines(changes_between(response.revisions[-1], entry.revision)),
             }
-            for entry in history_of(listed)
+            for entry in history_of(response)
         ]
         return json.dumps({"revisions": rows})
 
-    is_large = listed.ByteSize() > _SMALL_BYTES_MAX
+    is_large = response.ByteSize() > _SMALL_BYTES_MAX
     return web.json_response(text=await request.app[PARTS].worker.run(as_json) if is_large else as_json())
 
 
@@ -126,8 +126,13 @@ def _difference_lines(changes: Iterable[Difference], *, is_operator: bool) -> li
             lines.append(("+", f"{name}: changed"))
         for sign, value in (("-", change.old), ("+", change.new)):
             if value is not None:
-                shown = value if is_operator else masked(value, _HIDDEN, change.path)
-                lines.append((sign, f"{name}: {_HIDDEN if shown == _HIDDEN else change.text_of(shown)}"))
+                visible_value = value if is_operator else masked(value, _HIDDEN, change.path)
+                lines.append(
+                    (
+                        sign,
+                        f"{name}: {_HIDDEN if visible_value == _HIDDEN else change.text_of(visible_value)}",
+                    )
+                )
     return lines
 
 

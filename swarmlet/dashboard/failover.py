@@ -21,7 +21,7 @@ async def other_pages(request: web.Request) -> list[Row]:
     if transport is None:
         return []
     port = transport.get_extra_info("sockname")[1]
-    found = []
+    pages = []
     for manager in await managers_of(node):
         if manager.id == node.info().node_id:
             continue
@@ -29,8 +29,8 @@ async def other_pages(request: web.Request) -> list[Row]:
         # Without TLS, dashboards listen only on loopback.
         if host and (request.secure or is_loopback(host)):
             scheme = "https" if request.secure else "http"
-            found.append({"name": node_row(manager)["name"], "url": f"{scheme}://{join_address(host, port)}"})
-    return found
+            pages.append({"name": node_row(manager)["name"], "url": f"{scheme}://{join_address(host, port)}"})
+    return pages
 
 
 def _host_of(manager: pb.Node, own_name: str, requested: str) -> str:
@@ -39,10 +39,10 @@ def _host_of(manager: pb.Node, own_name: str, requested: str) -> str:
     If the page of manager "one" was opened as one.example.com, that of "two" is at two.example.com.
     """
     name, _, domain = requested.partition(".")
-    found = manager.manager_status.addr
+    address = manager.manager_status.addr
     if name == own_name and manager.description.hostname:
-        found = ".".join(filter(None, (manager.description.hostname.lower(), domain)))
+        address = ".".join(filter(None, (manager.description.hostname.lower(), domain)))
     try:
-        return split_address(found)[0]
+        return split_address(address)[0]
     except InvalidArgument:
         return ""

@@ -38,14 +38,14 @@ def guard(names: Collection[str]) -> Middleware:
 
     Addresses, localhost and `names` are known; checking the name prevents DNS rebinding. Webhooks are exempt.
     """
-    known = {"localhost", *(name.lower() for name in names)}
+    allowed_names = {"localhost", *(name.lower() for name in names)}
 
     @web.middleware
     async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
         if request.method == "POST" and request.path.startswith(WEBHOOKS):
             return await handler(request)
         host = _host_of(request.host)
-        if host not in known and not is_ip_address(host):
+        if host not in allowed_names and not is_ip_address(host):
             return web.Response(
                 status=421,
                 text=f"The dashboard does not know the name {host!r}: use the address, or start the daemon "

@@ -19,10 +19,10 @@ def versions_of(objects: Iterable[Changeable]) -> dict[str, str]:
 
 def require_seen(body: Mapping[str, Any], subject: str, versions: dict[str, str]) -> None:
     """Raises FailedPrecondition if the user saw other objects or versions. `subject` names them."""
-    seen = body.get("seen", versions)
-    if not isinstance(seen, dict):
+    seen_versions = body.get("seen", versions)
+    if not isinstance(seen_versions, dict):
         raise InvalidArgument("seen: expected an object")
-    if seen != versions:
+    if seen_versions != versions:
         raise FailedPrecondition(
             f"{subject} has changed since you saw it, so this was not done. Go back and look at it again."
         )

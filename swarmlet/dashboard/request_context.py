@@ -78,12 +78,12 @@ async def body_of(request: web.Request, access: pb.AccessToken | None = None) ->
             raise InvalidArgument(f"the request is larger than {SMALL_BODY_BYTES_MAX} bytes")
         require_operator(access)
     try:
-        found = json.loads(body)
+        document = json.loads(body)
     except (ValueError, RecursionError):
-        found = None
-    if not isinstance(found, dict):
+        document = None
+    if not isinstance(document, dict):
         raise InvalidArgument("expected a JSON object")
-    return found
+    return document
 
 
 def text_in(body: dict[str, Any], key: str, *, length_max: int = 4096) -> str:

@@ -167,10 +167,10 @@ class Dashboard:
         """Loads the current certificate for new connections."""
         if self._get_certificate is None:
             raise FailedPrecondition("the dashboard needs a certificate to be served to other hosts")
-        found = await self._get_certificate()
-        if found != self._certificate:
-            await asyncio.to_thread(_load, self._context, found)
-            self._certificate = found
+        certificate = await self._get_certificate()
+        if certificate != self._certificate:
+            await asyncio.to_thread(_load, self._context, certificate)
+            self._certificate = certificate
 
     async def _reload_certificate_periodically(self) -> None:
         while True:

@@ -43,8 +43,8 @@ async def file(request: web.Request) -> web.Response:
     if access.role != pb.ACCESS_ROLE_OPERATOR:
         raise PermissionDenied("only operators see a stack's file, as there may be passwords in it")
     stack = request.match_info["name"]
-    own = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
-    services = (await control.list_services(pb.ListServicesRequest(filters=own))).services
+    stack_filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
+    services = (await control.list_services(pb.ListServicesRequest(filters=stack_filters))).services
     if not services:
         raise NotFound(f"nothing found in stack: {stack}")
     networks = (await control.list_networks(pb.ListNetworksRequest())).networks
@@ -60,13 +60,13 @@ async def preview(request: web.Request) -> web.Response:
     body, app_state = await body_of(request, access), request.app[PARTS]
     plan, state, warnings = await _plan(body, app_state.node, app_state.worker)
     # The operator has the stack's file, with all its values, on the same page.
-    found = await preview_plan(cluster_of(app_state.node.control()), plan, state, is_redacted=False)
+    plan_preview = await preview_plan(cluster_of(app_state.node.control()), plan, state, is_redacted=False)
     lines = await app_state.worker.run(difference, body.get("base", ""), body.get("file", ""))
     return web.json_response(
         {
-            "changes": [headline(change) for change in found.changes],
-            "plan": [_change_row(change) for change in found.changes],
-            "warnings": [*warnings, *warnings_of(found)],
+            "changes": [headline(change) for change in plan_preview.changes],
+            "plan": [_change_row(change) for change in plan_preview.changes],
+            "warnings": [*warnings, *warnings_of(plan_preview)],
             "difference": lines,
             "seen": _versions_in(plan),
         }

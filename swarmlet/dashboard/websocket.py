@@ -216,9 +216,9 @@ class _Tab:
             pause = _BATCH_SECONDS
             while True:
                 await asyncio.sleep(pause)
-                found = {**uses.sums(), "tasks": uses.tasks_of(object_id) if object_id else {}}
-                pause = _USE_SECONDS if found["nodes"] else 10 * _BATCH_SECONDS
-                yield {"use": found, "at": round(time.time(), 1)}
+                usage = {**uses.sums(), "tasks": uses.tasks_of(object_id) if object_id else {}}
+                pause = _USE_SECONDS if usage["nodes"] else 10 * _BATCH_SECONDS
+                yield {"use": usage, "at": round(time.time(), 1)}
 
     async def _stream_plots(self, requested: Row) -> Messages:
         kind = "node" if requested.get("kind") == "node" else "service"
@@ -229,15 +229,15 @@ class _Tab:
 
 def logs_request(requested: Mapping[str, Any]) -> pb.ServiceLogsRequest:
     """Builds the log request for what a page asks for. Raises InvalidArgument."""
-    found = dict(requested)
-    stack = text_in(found, "stack")
-    options = pb.LogOptions(stdout=True, stderr=True, tail=number_in(found, "tail", least=-1))
-    options.follow = bool(found.get("follow"))
-    if found.get("since"):
-        options.since.FromSeconds(number_in(found, "since", most=2**40))
+    fields = dict(requested)
+    stack = text_in(fields, "stack")
+    options = pb.LogOptions(stdout=True, stderr=True, tail=number_in(fields, "tail", least=-1))
+    options.follow = bool(fields.get("follow"))
+    if fields.get("since"):
+        options.since.FromSeconds(number_in(fields, "since", most=2**40))
     if stack:
         return pb.ServiceLogsRequest(service_label=f"{STACK_LABEL}={stack}", options=options)
-    return pb.ServiceLogsRequest(reference=text_in(found, "of"), options=options)
+    return pb.ServiceLogsRequest(reference=text_in(fields, "of"), options=options)
 
 
 async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Messages:

@@ -130,11 +130,11 @@ class _Hijacked(asyncio.StreamReaderProtocol):
 
     def __init__(self, reader: asyncio.StreamReader, previous_handler: RequestHandler) -> None:
         super().__init__(reader)
-        self._former = previous_handler
+        self._previous_handler = previous_handler
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._former.connection_lost(exc)
+        self._previous_handler.connection_lost(exc)
 
 
 def _take_over(request: web.Request) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -33,8 +33,8 @@ _ENDED = (pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 
 async def list_services(request: web.Request) -> web.Response:
     requested = pb.ListServicesRequest(filters=filters_of(request), status=strict_flag(request, "status"))
-    found = (await control_of(request).list_services(requested)).services
-    return await listing(found, lambda service: _to_docker_service(request, service))
+    stored_services = (await control_of(request).list_services(requested)).services
+    return await listing(stored_services, lambda service: _to_docker_service(request, service))
 
 
 async def inspect(request: web.Request) -> web.Response:

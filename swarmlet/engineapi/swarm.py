@@ -55,28 +55,30 @@ def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
 
 async def unlock_key(request: web.Request) -> web.Response:
     """Returns the swarm's unlock key."""
-    found = await control_of(request).get_unlock_key(pb.GetUnlockKeyRequest())
-    return json_response({"UnlockKey": found.unlock_key})
+    response = await control_of(request).get_unlock_key(pb.GetUnlockKeyRequest())
+    return json_response({"UnlockKey": response.unlock_key})
 
 
 async def init(request: web.Request) -> web.Response:
     """Creates a swarm on this node, or forces a new cluster, and returns the node's id."""
-    given = await json_of(request)
-    spec = _cluster_spec(given.get("Spec") or {})
+    request_body = await json_of(request)
+    spec = _cluster_spec(request_body.get("Spec") or {})
     plan = from_docker(
-        pb.Cluster, {key: given.get(key) for key in ("DefaultAddrPool", "SubnetSize", "DataPathPort")}
+        pb.Cluster, {key: request_body.get(key) for key in ("DefaultAddrPool", "SubnetSize", "DataPathPort")}
     )
     node = node_of(request)
     # As in Docker, there is nothing to force on a node that is in no swarm.
     is_in_swarm = node.info().local_node_state != pb.LOCAL_NODE_STATE_INACTIVE
     requested = pb.SwarmInitRequest(
-        advertise_addr=_string_field(given, "AdvertiseAddr"),
-        data_path_addr=_data_path_address(given),
-        listen_addr=_listen_address(given),
-        availability=_parse_availability(given) if given.get("Availability") else None,
-        force_new_cluster=is_in_swarm and given.get("ForceNewCluster") is True,
+        advertise_addr=_string_field(request_body, "AdvertiseAddr"),
+        data_path_addr=_data_path_address(request_body),
+        listen_addr=_listen_address(request_body),
+        availability=_parse_availability(request_body) if request_body.get("Availability") else None,
+        force_new_cluster=is_in_swarm and request_body.get("ForceNewCluster") is True,
         # Clients send false also if their user has said nothing, which must not unlock a swarm.
-        auto_lock=spec.encryption_config.auto_lock_managers or given.get("AutoLockManagers") is True or None,
+        auto_lock=spec.encryption_config.auto_lock_managers
+        or request_body.get("AutoLockManagers") is True
+        or None,
         cert_expiry_ns=spec.ca_config.node_cert_expiry_ns,
         dispatcher_heartbeat_ns=spec.dispatcher.heartbeat_period_ns,
         snapshot_interval=spec.raft.snapshot_interval,
@@ -116,17 +118,17 @@ async def _apply_remaining_spec(request: web.Request, spec: pb.ClusterSpec) -> N
         await control.update_cluster(pb.UpdateClusterRequest(version=cluster.version.index, spec=desired))
 
 
-def _cluster_spec(given: object) -> pb.ClusterSpec:
+def _cluster_spec(spec_json: object) -> pb.ClusterSpec:
     """Parses the cluster's spec. Clients may omit the name, which is the same for all of Docker's swarms."""
-    spec = from_docker(pb.ClusterSpec, given)
+    spec = from_docker(pb.ClusterSpec, spec_json)
     spec.name = spec.name or CLUSTER_NAME
     return spec
 
 
 async def join(request: web.Request) -> web.Response:
     """Joins through the first manager that answers."""
-    given = await json_of(request)
-    managers = given.get("RemoteAddrs")
+    request_body = await json_of(request)
+    managers = request_body.get("RemoteAddrs")
     if (
         not isinstance(managers, list)
         or not managers
@@ -134,11 +136,11 @@ async def join(request: web.Request) -> web.Response:
     ):
         raise InvalidArgument("at least 1 RemoteAddr is required to join")
     requested = pb.SwarmJoinRequest(
-        token=_string_field(given, "JoinToken"),
-        listen_addr=_listen_address(given),
-        advertise_addr=_string_field(given, "AdvertiseAddr"),
-        data_path_addr=_data_path_address(given),
-        availability=_parse_availability(given),
+        token=_string_field(request_body, "JoinToken"),
+        listen_addr=_listen_address(request_body),
+        advertise_addr=_string_field(request_body, "AdvertiseAddr"),
+        data_path_addr=_data_path_address(request_body),
+        availability=_parse_availability(request_body),
     )
     node = node_of(request)
     for number, manager in enumerate(managers, start=1):
@@ -171,27 +173,32 @@ async def unlock(request: web.Request) -> web.Response:
     return done()
 
 
-def _listen_address(given: dict[str, Any]) -> str:
+def _listen_address(request_body: dict[str, Any]) -> str:
     """Returns the request's ListenAddr.
 
     Empty for what clients send if their user has said nothing: the daemon's own address applies then.
     """
-    address = _string_field(given, "ListenAddr")
+    address = _string_field(request_body, "ListenAddr")
     return "" if address in ("0.0.0.0", f"0.0.0.0:{DEFAULT_PORT}") else address
 
 
-def _data_path_address(given: dict[str, Any]) -> str:
+def _data_path_address(request_body: dict[str, Any]) -> str:
     """Returns DataPathAddr; empty for the advertised address, which some clients repeat here."""
-    address, advertised = _string_field(given, "DataPathAddr"), _string_field(given, "AdvertiseAddr")
+    address, advertised = (
+        _string_field(request_body, "DataPathAddr"),
+        _string_field(request_body, "AdvertiseAddr"),
+    )
     return "" if address and address == host_of(advertised) else address
 
 
-def _parse_availability(given: dict[str, Any]) -> pb.NodeAvailability.ValueType:
-    return from_docker(pb.NodeSpec, {"Availability": given.get("Availability") or "active"}).availability
+def _parse_availability(request_body: dict[str, Any]) -> pb.NodeAvailability.ValueType:
+    return from_docker(
+        pb.NodeSpec, {"Availability": request_body.get("Availability") or "active"}
+    ).availability
 
 
-def _string_field(given: dict[str, Any], key: str) -> str:
-    text = given.get(key) or ""
+def _string_field(request_body: dict[str, Any], key: str) -> str:
+    text = request_body.get(key) or ""
     if not isinstance(text, str):
         raise InvalidArgument(f"{key}: expected a string")
     return text

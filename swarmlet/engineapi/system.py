@@ -38,7 +38,7 @@ async def ping(request: web.Request) -> web.Response:
 
 async def version(request: web.Request) -> web.Response:
     """The engine's version if there is one: programs derive from it what containers support."""
-    system, found = os.uname(), node_of(request).info().version
+    system, swarmlet_version = os.uname(), node_of(request).info().version
     details = {
         "ApiVersion": written(await newest(request)),
         "MinAPIVersion": written(OLDEST),
@@ -46,17 +46,17 @@ async def version(request: web.Request) -> web.Response:
         "Arch": go_architecture(system.machine),
         "KernelVersion": system.release,
     }
-    own = {"Name": "Swarmlet", "Version": found, "Details": details}
+    component = {"Name": "Swarmlet", "Version": swarmlet_version, "Details": details}
     of_engine = await _query_engine(request, "/version")
     return json_response(
         {
-            "Version": found,
+            "Version": swarmlet_version,
             "GitCommit": "",
             "GoVersion": "",
             **of_engine,
             **details,
             "Platform": {"Name": "Swarmlet"},
-            "Components": [own, *(of_engine.get("Components") or ())],
+            "Components": [component, *(of_engine.get("Components") or ())],
         }
     )
 
@@ -67,12 +67,12 @@ async def info(request: web.Request) -> web.Response:
     Without an engine it still has a value for each field that clients read without checking.
     """
     node, system = node_of(request), os.uname()
-    found = node.info()
+    swarm_info = node.info()
     of_engine = await _query_engine(request, "/info")
     return json_response(
         {
-            "ID": found.node_id,
-            "ServerVersion": found.version,
+            "ID": swarm_info.node_id,
+            "ServerVersion": swarm_info.version,
             "OperatingSystem": "Linux",
             "OSType": "linux",
             "OSVersion": "",
@@ -97,8 +97,8 @@ async def info(request: web.Request) -> web.Response:
             "ExperimentalBuild": False,
             **of_engine,
             "Name": node.hostname,
-            "Warnings": [*found.warnings, *(of_engine.get("Warnings") or ())],
-            "Swarm": await _swarm_section(node, found),
+            "Warnings": [*swarm_info.warnings, *(of_engine.get("Warnings") or ())],
+            "Swarm": await _swarm_section(node, swarm_info),
         }
     )
 
@@ -114,18 +114,20 @@ async def _query_engine(request: web.Request, path: str) -> dict[str, Any]:
         return {"Warnings": [f"WARNING: {error.message}"]}
 
 
-async def _swarm_section(node: Node, found: pb.SwarmInfoResponse) -> dict[str, Any]:
+async def _swarm_section(node: Node, swarm_info: pb.SwarmInfoResponse) -> dict[str, Any]:
     """Builds the `Swarm` section of `/info`. On a manager it includes the cluster and the node counts."""
     reported: dict[str, Any] = {
-        "NodeID": found.node_id,
-        "NodeAddr": found.node_addr,
-        "LocalNodeState": word_of(pb.LocalNodeState, found.local_node_state),
-        "ControlAvailable": found.control_available,
-        "Error": for_docker(found.error),
-        "RemoteManagers": [{"NodeID": manager.node_id, "Addr": manager.address} for manager in found.managers]
+        "NodeID": swarm_info.node_id,
+        "NodeAddr": swarm_info.node_addr,
+        "LocalNodeState": word_of(pb.LocalNodeState, swarm_info.local_node_state),
+        "ControlAvailable": swarm_info.control_available,
+        "Error": for_docker(swarm_info.error),
+        "RemoteManagers": [
+            {"NodeID": manager.node_id, "Addr": manager.address} for manager in swarm_info.managers
+        ]
         or None,
     }
-    if found.control_available:
+    if swarm_info.control_available:
         # A node's state can also be read while the swarm has no leader.
         control = node.control(CallOptions(may_be_stale=True))
         try:
@@ -140,11 +142,11 @@ async def _swarm_section(node: Node, found: pb.SwarmInfoResponse) -> dict[str, A
     return reported
 
 
-def _swarm_status(found: pb.SwarmInfoResponse) -> str:
+def _swarm_status(swarm_info: pb.SwarmInfoResponse) -> str:
     """Returns the `Swarm` header of a ping response, such as "active/manager" or "inactive"."""
-    if found.local_node_state != pb.LOCAL_NODE_STATE_ACTIVE:
-        return word_of(pb.LocalNodeState, found.local_node_state)
-    return "active/manager" if found.control_available else "active/worker"
+    if swarm_info.local_node_state != pb.LOCAL_NODE_STATE_ACTIVE:
+        return word_of(pb.LocalNodeState, swarm_info.local_node_state)
+    return "active/manager" if swarm_info.control_available else "active/worker"
 
 
 ROUTES = (

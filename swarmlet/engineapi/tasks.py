@@ -69,13 +69,13 @@ async def list_tasks(request: web.Request) -> web.Response:
         control = node_of(request).control(CallOptions(may_be_stale=True))
         if service is not None and not is_job(service.spec.mode):
             return await listing(await _displayed_tasks(control, service.id, view), _to_docker_task)
-    found = await _replicas(control, filters)
+    replicas = await _replicas(control, filters)
     if is_display:
         # The display counts a job's tasks from 0, as Docker's swarm.
-        for task in found:
+        for task in replicas:
             if task.HasField("job_iteration") and task.slot:
                 task.slot -= 1
-    return await listing(found, _to_docker_task)
+    return await listing(replicas, _to_docker_task)
 
 
 async def inspect_task(request: web.Request) -> web.Response:
@@ -91,8 +91,8 @@ def _to_docker_task(task: pb.Task) -> dict[str, Any]:
 
 async def _replicas(control: ControlInterface, filters: Sequence[pb.Filter]) -> list[pb.Task]:
     """Lists tasks without the one-off ones, which proxies and Prometheus would take for replicas."""
-    listed = await control.list_tasks(pb.ListTasksRequest(filters=filters))
-    return [task for task in listed.tasks if not task.one_off]
+    response = await control.list_tasks(pb.ListTasksRequest(filters=filters))
+    return [task for task in response.tasks if not task.one_off]
 
 
 async def _await_change(control: ControlInterface, service_id: str, view: ClientView) -> pb.Service | None:

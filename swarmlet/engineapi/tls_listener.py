@@ -100,8 +100,8 @@ class TlsListener:
         try:
             authority, context = await asyncio.to_thread(self._reload)
             client = _TlsConnection(context, reader, writer)
-            for ended in await first_of(self._proxy(client), self._watch_authority(authority)):
-                ended.result()
+            for finished_task in await first_of(self._proxy(client), self._watch_authority(authority)):
+                finished_task.result()
         except (OSError, TimeoutError, FailedPrecondition) as error:
             # ssl's errors are OSErrors too.
             log.info("a Docker client over TCP was refused or lost", reason=str(error) or repr(error))

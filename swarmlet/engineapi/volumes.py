@@ -47,9 +47,9 @@ async def prune(request: web.Request) -> web.StreamResponse:
     return json_response(await _prune_each(engine, PruneConditions(filters), is_meant))
 
 
-def _pinned_names(listed: Json) -> set[str]:
+def _pinned_names(listing: Json) -> set[str]:
     """Returns the anonymous volumes of pinned services, which no container uses while these stop. Blocks."""
-    volumes = listed.get("Volumes") or ()
+    volumes = listing.get("Volumes") or ()
     return {volume["Name"] for volume in volumes if ANONYMOUS.fullmatch(volume["Name"]) and is_pinned(volume)}
 
 
@@ -57,10 +57,10 @@ async def _prune_each(engine: Engine, conditions: PruneConditions, is_meant: Cal
     removed, reclaimed_bytes = [], 0
     # No timeout: the engine may take long to measure its disk usage.
     async with engine.request("GET", await engine.target("/system/df", NEWEST)) as response:
-        found = await response.json(content_type=None)
+        listing = await response.json(content_type=None)
     if not response.ok:
-        raise EngineRefused(response.status, found["message"])
-    for volume in found.get("Volumes") or ():
+        raise EngineRefused(response.status, listing["message"])
+    for volume in listing.get("Volumes") or ():
         usage, created_at = volume.get("UsageData") or {}, Timestamp()
         created_at.FromJsonString(volume["CreatedAt"])
         is_unused = usage.get("RefCount") == 0 and not volume.get("Options")

@@ -27,7 +27,7 @@ SSH_LABEL = "swarmlet.ssh"
 
 def update(
     name: str,
-    given: Sequence[str],
+    configured_hosts: Sequence[str],
     before: contexts.Learned,
     host: Destination,
     connection: Connection,
@@ -54,12 +54,12 @@ def update(
             connection.shut()
         return before
     nodes = [node for node in control_pb2.ListNodesResponse.FromString(response).nodes if node.id in members]
-    after = learn(given, before, host, info, nodes)
+    after = learn(configured_hosts, before, host, info, nodes)
     if after != before:
         # The configuration may be read-only, as in a CI job.
         with contextlib.suppress(OSError, ValueError):
             contexts.save_learned(name, after)
-        new = [url for url in after.managers if url not in (*given, *before.managers)]
+        new = [url for url in after.managers if url not in (*configured_hosts, *before.managers)]
         if new and sys.stderr.isatty() and "_SWARMLET_COMPLETE" not in os.environ:
             print(
                 f'The context "{name}" now also has {", ".join(new)}. '
@@ -70,7 +70,7 @@ def update(
 
 
 def learn(
-    given: Sequence[str],
+    configured_hosts: Sequence[str],
     before: contexts.Learned,
     host: Destination,
     info: control_pb2.SwarmInfoResponse,
@@ -82,16 +82,24 @@ def learn(
     present = {node.id for node in nodes}
     managers = {url: node_id for url, node_id in before.managers.items() if node_id in present}
     managers[host.url] = info.node_id
-    for url in given:
+    for url in configured_hosts:
         if url not in managers and (node := next((n for n in nodes if leads_to(url, n)), None)):
             managers[url] = node.id
-    named = {node_id for url, node_id in managers.items() if url in given}
-    managers = {url: node_id for url, node_id in managers.items() if url in given or node_id not in named}
-    own = next((node for node in nodes if node.id == info.node_id), None)
+    named = {node_id for url, node_id in managers.items() if url in configured_hosts}
+    managers = {
+        url: node_id for url, node_id in managers.items() if url in configured_hosts or node_id not in named
+    }
+    reached_node = next((node for node in nodes if node.id == info.node_id), None)
     for node in nodes:
-        if own is not None and node.id not in managers.values() and (url := _url_of(node, host, own)):
+        if (
+            reached_node is not None
+            and node.id not in managers.values()
+            and (url := _url_of(node, host, reached_node))
+        ):
             managers.setdefault(url, node.id)
-    removed = [url for url in given if url not in managers and url in (*before.managers, *before.removed)]
+    removed = [
+        url for url in configured_hosts if url not in managers and url in (*before.managers, *before.removed)
+    ]
     return contexts.Learned(info.cluster_id, managers, removed)
 
 
@@ -104,12 +112,12 @@ def leads_to(url: str, node: Node) -> bool:
     )
 
 
-def _url_of(node: Node, host: Destination, own: Node) -> str:
-    """Derives the ssh URL of `node` from `host`, which reaches the node `own`; empty if there is none."""
-    label, own_label = _parse_ssh_label(node), _parse_ssh_label(own)
+def _url_of(node: Node, host: Destination, reached_node: Node) -> str:
+    """Derives the ssh URL of `node` from `host`, which leads to `reached_node`; empty if there is none."""
+    label, own_label = _parse_ssh_label(node), _parse_ssh_label(reached_node)
     # A label may be a name from somebody else's SSH configuration.
     prefers_address = (
-        host.host == _manager_host(own) and own_label is not None and own_label.host != host.host
+        host.host == _manager_host(reached_node) and own_label is not None and own_label.host != host.host
     )
     destination = Destination(host.url)
     if label is not None and not prefers_address:

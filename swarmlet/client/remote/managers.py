@@ -50,7 +50,7 @@ class Managers:
 
     def __init__(self, urls: str, context: str = "") -> None:
         """Parses the comma-separated `urls`, and adds the managers that `context` knows. Raises CliError."""
-        self._given = [session.parse(url).url for url in urls.split(",")]
+        self._configured_urls = [session.parse(url).url for url in urls.split(",")]
         self._context = context
         try:
             self._learned = contexts.learned(context) if context else contexts.Learned()
@@ -103,21 +103,23 @@ class Managers:
         return "", 0.0
 
     def _known_hosts(self) -> list[Destination]:
-        return [session.parse(url) for url in dict.fromkeys([*self._given, *self._learned.managers])]
+        return [
+            session.parse(url) for url in dict.fromkeys([*self._configured_urls, *self._learned.managers])
+        ]
 
     def _choose(self) -> Connection:
         """Connects to a manager with a leader, else any manager, else any daemon. Raises CannotConnect."""
         hosts = sorted(self._hosts, key=self._order)
-        found = sorted(self._race(hosts), key=lambda reached: reached.rank)
-        if not found:
+        reached_hosts = sorted(self._race(hosts), key=lambda reached: reached.rank)
+        if not reached_hosts:
             text = "Cannot connect to the swarmlet daemon at {}: {}"
             raise CannotConnect("\n".join(text.format(host.url, self._failures[host.url]) for host in hosts))
-        chosen, *others = found
+        chosen, *others = reached_hosts
         for other in others:
             other.connection.close()
         self.current = chosen.host
         if self._context and chosen.rank == _Rank.HAS_LEADER:
-            self._learned = discovery.update(self._context, self._given, self._learned, *chosen)
+            self._learned = discovery.update(self._context, self._configured_urls, self._learned, *chosen)
             self._hosts = self._known_hosts()
         return chosen.connection
 
@@ -133,14 +135,18 @@ class Managers:
         """
         waiting, needing_user = list(hosts), list[Destination]()
         running: list[Attempt] = []
-        found: list[_Reached] = []
+        reached_hosts: list[_Reached] = []
         outcomes: queue.SimpleQueue[tuple[Attempt, _Reached | DialFailed]] = queue.SimpleQueue()
         try:
             while waiting or needing_user or running:
                 is_asking = any(other.is_interactive and other.is_authenticating for other in running)
                 if (waiting and not is_asking) or not running:
                     host = (waiting or needing_user).pop(0)
-                    if found and host.url in self._failures and self._failures[host.url].status == FAILED:
+                    if (
+                        reached_hosts
+                        and host.url in self._failures
+                        and self._failures[host.url].status == FAILED
+                    ):
                         # Asking it again would take the whole timeout for connecting.
                         continue
                     running.append(
@@ -154,14 +160,14 @@ class Managers:
                     attempt, outcome = outcomes.get(timeout=ssh.ATTEMPT_DELAY_SECONDS)
                 except queue.Empty:
                     # The silent host may be the leader that the others are replacing.
-                    if not waiting and any(reached.rank == _Rank.ELECTING for reached in found):
+                    if not waiting and any(reached.rank == _Rank.ELECTING for reached in reached_hosts):
                         break
                     continue
                 running.remove(attempt)
                 if isinstance(outcome, _Reached):
                     self._failures.pop(attempt.host.url, None)
                     self._slow_urls.discard(attempt.host.url)
-                    found.append(outcome)
+                    reached_hosts.append(outcome)
                     if outcome.rank == _Rank.HAS_LEADER:
                         break
                 elif not attempt.is_interactive and session.needs_user(str(outcome)):
@@ -172,7 +178,7 @@ class Managers:
             for attempt in running:
                 self._slow_urls.add(attempt.host.url)
                 attempt.cancel()
-        return found
+        return reached_hosts
 
     def _run(
         self, attempt: Attempt, outcomes: queue.SimpleQueue[tuple[Attempt, _Reached | DialFailed]]
@@ -192,7 +198,7 @@ class Managers:
         if len(self._hosts) == 1 and not self._context:
             return _Reached(host, connection, control_pb2.SwarmInfoResponse())
         info = info_of(connection)
-        is_users_choice = host.url in self._given and host.url not in self._learned.removed
+        is_users_choice = host.url in self._configured_urls and host.url not in self._learned.removed
         if not is_users_choice and info.cluster_id != self._learned.cluster_id:
             connection.close()
             raise DialFailed("it is no longer part of this context's swarm", relay.NOT_RUNNING)

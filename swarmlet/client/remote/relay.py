@@ -65,8 +65,8 @@ def _default_socket() -> str:
     if named and not named.startswith("ssh:"):
         return named.removeprefix("unix://").removeprefix("unix:")
     home = os.environ.get("HOME", "")
-    own = (os.environ.get("XDG_RUNTIME_DIR"), f"{home}/.local/state/swarmlet")
-    paths = (SERVICE_SOCKET, *(f"{directory}/swarmlet.sock" for directory in own if directory))
+    user_directories = (os.environ.get("XDG_RUNTIME_DIR"), f"{home}/.local/state/swarmlet")
+    paths = (SERVICE_SOCKET, *(f"{directory}/swarmlet.sock" for directory in user_directories if directory))
     return next((path for path in paths if os.access(path, os.F_OK)), SERVICE_SOCKET)
 
 

@@ -39,9 +39,9 @@ def parse(text: str) -> Destination:
     try:
         return Destination(text)
     except ValueError as error:
-        user, at, place = text.removeprefix("ssh://").rpartition("@")
-        shown = f"{user.partition(':')[0]}:***{at}{place}" if ":" in user else text
-        raise CliError(f'unable to parse host "{shown}": {error}') from None
+        user, at, host_and_port = text.removeprefix("ssh://").rpartition("@")
+        masked_text = f"{user.partition(':')[0]}:***{at}{host_and_port}" if ":" in user else text
+        raise CliError(f'unable to parse host "{masked_text}": {error}') from None
 
 
 def is_shared(destination: Destination) -> bool:
@@ -127,8 +127,8 @@ def explain(destination: Destination, errors: str) -> str:
     """Returns ssh's own error text, followed by advice."""
     user = f"{destination.user}@" if destination.user else ""
     port = f"-p {destination.port} " if destination.port else ""
-    advice = next((advice for words, advice in _ADVICE.items() if words in errors), "")
-    lines = (errors or "the connection broke", advice.format(ssh=f"ssh {port}{user}{destination.host}"))
+    hint = next((hint for words, hint in _ADVICE.items() if words in errors), "")
+    lines = (errors or "the connection broke", hint.format(ssh=f"ssh {port}{user}{destination.host}"))
     return "\n".join(filter(None, lines))
 
 

@@ -38,12 +38,12 @@ class Destination:
     def __init__(self, text: str) -> None:
         """Parses an ssh URL. Raises ValueError with the reason."""
         authority, _, path = text.removeprefix(SCHEME).partition("/")
-        self.user, at, place = authority.rpartition("@")
-        if place.startswith("[") and "]" in place:
-            self.host, _, rest = place[1:].partition("]")
+        self.user, at, host_and_port = authority.rpartition("@")
+        if host_and_port.startswith("[") and "]" in host_and_port:
+            self.host, _, rest = host_and_port[1:].partition("]")
             extra, colon, self.port = rest.partition(":")
         else:
-            extra, (self.host, colon, self.port) = "", place.partition(":")
+            extra, (self.host, colon, self.port) = "", host_and_port.partition(":")
         self.socket = f"/{path}" if path else ""
         if ":" in self.user:
             raise ValueError("a password cannot be a part of it: use a key, or let ssh ask")
@@ -137,7 +137,11 @@ def _control_directory() -> str:
         parent = "/tmp"
     directory = f"{parent}/swarmlet-ssh-{os.geteuid()}"
     os.makedirs(directory, mode=0o700, exist_ok=True)  # noqa: PTH103
-    found = os.lstat(directory)
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+    directory_status = os.lstat(directory)
+    if (
+        not stat.S_ISDIR(directory_status.st_mode)
+        or directory_status.st_uid != os.geteuid()
+        or directory_status.st_mode & 0o077
+    ):
         raise PermissionError(f"{directory} is not private: remove it, or set XDG_RUNTIME_DIR")
     return directory

@@ -74,10 +74,11 @@ class FileChanges:
     def notices(self) -> Iterator[Notice]:
         """Yields notices about files that are replaced, removed, kept or not sent."""
         if self.left_volume:
-            shown = self.shown(self.source)
+            source_text = self.shown(self.source)
             yield Notice(
-                f"{shown}: each task gets a copy in place of volume {self.left_volume}",
-                f"To keep the volume, and send the files into it, write {shown}/* below {EXTENSION}.files",
+                f"{source_text}: each task gets a copy in place of volume {self.left_volume}",
+                f"To keep the volume, and send the files into it, "
+                f"write {source_text}/* below {EXTENSION}.files",
             )
         if self.removed:
             count = counted(len(self.removed), "deployed file")
@@ -165,9 +166,9 @@ class FileChanges:
         return ". ".join(remedies)
 
 
-def pattern_for(path: Path, shown: Callable[[Path], str]) -> str:
+def pattern_for(path: Path, display_path: Callable[[Path], str]) -> str:
     """Returns a glob for the file or the folder's content. It is valid even where the path is missing."""
-    return shown(path) + ("/*" if _is_folder(path) else "*")
+    return display_path(path) + ("/*" if _is_folder(path) else "*")
 
 
 def short_names(source: Path, paths: Collection[Path], count_max: int = NAMES_MAX) -> str:

@@ -225,9 +225,9 @@ class Mounts:
         is_inner = any(use.get(INNER) for _, use in self._sources.uses(path))
         kinds = (Kind.FOLDER, Kind.DATA) if is_inner else (Kind.FOLDER,)
         around = (parent for parent in path.parents if self._sources.kinds.get(parent) in kinds)
-        former = next(map(self._sources.volume_name, around), None)
-        if former in self._deployed.volumes and name not in self._deployed.volumes:
-            state = f"new, with what tasks have written there in {former}"
+        previous_volume = next(map(self._sources.volume_name, around), None)
+        if previous_volume in self._deployed.volumes and name not in self._deployed.volumes:
+            state = f"new, with what tasks have written there in {previous_volume}"
         if (mount.get(INNER) or mount.get(SECONDARY)) and not mount.get("read_only"):
             state += ". It is a mount of its own, so files cannot be renamed or hard-linked into it"
         return f"volume {name}, {state}"
@@ -320,10 +320,12 @@ class Mounts:
         labels = {**labels, INNER_LABEL: ""} if mount.get(INNER) else labels
         # An older node has only the engine's copy of the image's files to give a data folder its owner.
         options = {"labels": labels, "nocopy": FOLDER_LABEL in labels or SECONDARY in mount}
-        kept = {key: value for key, value in mount.items() if key not in ("bind", LOCAL, INNER, SECONDARY)}
+        retained_keys = {
+            key: value for key, value in mount.items() if key not in ("bind", LOCAL, INNER, SECONDARY)
+        }
         has_options = labels or options["nocopy"]
         return {
-            **kept,
+            **retained_keys,
             "type": "volume",
             "source": f"/{name}",
             **({"volume": options} if has_options else {}),
@@ -364,7 +366,9 @@ class Mounts:
         key = "+".join([self._relative(source), *sorted(map(self._relative, hidden))])
         parts, entries = self.packer.pack(key, source, hidden)
         # The owner matters only to a program that writes, or that could not read the files otherwise.
-        is_private = is_folder or writers or any(not found.st_mode & stat.S_IROTH for _, found in entries)
+        is_private = (
+            is_folder or writers or any(not file_status.st_mode & stat.S_IROTH for _, file_status in entries)
+        )
         users = [self._services[name].get("user", "") for name in writers or sorted(name for name, _ in uses)]
         uid, _, gid = next((user for user in users if re.match("[1-9]", user)), users[0]).partition(":")
         own_uid, own_gid = self._default_owner(source, entries[0][1])
@@ -373,7 +377,7 @@ class Mounts:
         # A writable file is on the node's disk, from where it is copied into its volume.
         is_writable = source.is_file() if is_folder else bool(writers)
         common |= {"x-writable": True} if is_writable else {}
-        count = sum(not stat.S_ISDIR(found.st_mode) for _, found in entries)
+        count = sum(not stat.S_ISDIR(file_status.st_mode) for _, file_status in entries)
         line = f"{counted(count, 'file')}, sent with the service"
         if not source.exists():
             line = "an empty folder, since it does not exist here"

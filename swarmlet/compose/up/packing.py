@@ -105,7 +105,7 @@ class Packer:
         declared = {
             Path(declaration.get("file", "")) for declaration in self._project.section("secrets").values()
         }
-        secret |= declared & {path for path, found in entries[1:] if found.st_size}
+        secret |= declared & {path for path, file_status in entries[1:] if file_status.st_size}
         secret -= {path for path in secret if {path, source} & self._sources.chosen.keys()}
         notes = {"without the secrets in": secret, "WITH the private key in": keys - secret}
         self.credential_notes[source] = "".join(
@@ -125,8 +125,8 @@ class Packer:
             _archive_part_names(name, count) for count in range(1, PACKED_BYTES_MAX // PART_BYTES + 2)
         )
         complete = [names for names in candidates if stored.keys() >= set(names)]
-        found = complete or self._deployed.config_names.get(self._relative(source), [])
-        return [b"".join(stored[part]() for part in names) for names in found]
+        part_lists = complete or self._deployed.config_names.get(self._relative(source), [])
+        return [b"".join(stored[part]() for part in names) for names in part_lists]
 
     def _pack_folder(
         self, key: str, name: str, source: Path, hidden: Set[Path]
@@ -138,12 +138,12 @@ class Packer:
         if not deployed and (lacks_archive or not is_volume):
             deployed = self._left_by_down(name, source)
         contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
-        found = contents.list_entries()
-        entries = self._without_secrets(found)
+        all_entries = contents.list_entries()
+        entries = self._without_secrets(all_entries)
         if link := stray_link(entries, self._sources.uses(source), self._sources.mounts):
             raise CannotSend(f"has a link that leads outside of it ({link}), and into no other mount")
         self.changes[key] = contents.changes
-        contents.note_secrets({path for path, _ in found} - {path for path, _ in entries})
+        contents.note_secrets({path for path, _ in all_entries} - {path for path, _ in entries})
         entries += folders.missing_folders(entries, hidden & self._sources.kinds.keys())
         if is_volume:
             entries = folders.without_scratch(entries)

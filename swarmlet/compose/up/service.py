@@ -69,11 +69,11 @@ def mounted_file(project: Project, kind: str, reference: Mapping[str, Any]) -> s
     """
     file: str = project.section(kind).get(reference["source"], {}).get("file", "")
     try:
-        found = Path(file).stat()
+        file_status = Path(file).stat()
     except OSError:
         return ""
-    is_empty = stat.S_ISREG(found.st_mode) and not found.st_size
-    is_special = kind == "configs" and (found.st_mode & 0o111 or found.st_size > PART_BYTES)
+    is_empty = stat.S_ISREG(file_status.st_mode) and not file_status.st_size
+    is_special = kind == "configs" and (file_status.st_mode & 0o111 or file_status.st_size > PART_BYTES)
     return file if (is_empty or is_special) and EXTENSION not in reference else ""
 
 
@@ -84,8 +84,8 @@ def by_target(mounts: Sequence[Mount]) -> list[Mount]:
 
 def _tmpfs(text: str, ignored: set[str]) -> Mount:
     """Parses `PATH[:OPTIONS]` as a tmpfs mount. Raises ValueError."""
-    target, _, listed = text.partition(":")
-    options = dict(option.partition("=")[::2] for option in listed.split(",") if option)
+    target, _, option_text = text.partition(":")
+    options = dict(option.partition("=")[::2] for option in option_text.split(",") if option)
     tmpfs: dict[str, Any] = {"exec": options.pop("exec", None) is not None}
     if not options.get("size", "%").endswith("%"):
         tmpfs["size"] = str(parse_bytes(options.pop("size")))
@@ -234,11 +234,11 @@ def complete_spec(project: Project, name: str, spec: pb.ServiceSpec, original: M
     for mount in spec.task_template.container_spec.mounts:
         _set_mount_options(written.get(mount.target or None, {}), mount, project.findings.ignored)
     for entry in original.get("volumes", ()):
-        kept = written.get(entry.get("target"), {})
-        is_sent = entry["type"] == "bind" and kept.get("type") != "bind"
+        written_mount = written.get(entry.get("target"), {})
+        is_sent = entry["type"] == "bind" and written_mount.get("type") != "bind"
         project.findings.ignored.update(_lost_bind_options(entry) if is_sent else ())
         # A volume that binds a folder of the project becomes a mount of that whole folder.
-        if "subpath" in entry.get("volume", {}).keys() - kept.get("volume", {}).keys():
+        if "subpath" in entry.get("volume", {}).keys() - written_mount.get("volume", {}).keys():
             project.findings.ignored.add("volumes.volume.subpath")
     _set_rollout(service, spec)
 

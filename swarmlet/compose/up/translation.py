@@ -268,15 +268,15 @@ def _dependencies(application: Application, name: str) -> dict[str, Any]:
     A service's name resolves once it is healthy, so that is when it counts as started.
     """
     project = application.project
-    found = {}
+    dependencies_by_name = {}
     for other, dependency in project.section("services")[name].get("depends_on", {}).items():
         if other not in application.inactive:
             is_started = dependency.get("condition") != COMPLETED
-            found[other] = {**dependency, "condition": HEALTHY} if is_started else dependency
+            dependencies_by_name[other] = {**dependency, "condition": HEALTHY} if is_started else dependency
         elif dependency.get("required", True):
             text = f'service "{name}" depends on service "{other}", whose profile is not enabled'
             project.refuse(("services", name, "depends_on", other), text)
-    return found
+    return dependencies_by_name
 
 
 def _mounts(application: Application, project: Project, declared: dict[str, Any]) -> dict[str, list[Mount]]:
@@ -287,36 +287,38 @@ def _mounts(application: Application, project: Project, declared: dict[str, Any]
     services = application.all_services
     # Their errors do not concern this deployment.
     inactive = replace(project, content={**project.content, "services": services}, findings=Diagnostics())
-    own = {}
+    direct_mounts = {}
     for name in dict.fromkeys([*application.enabled, *services]):
         mounts = own_mounts(inactive if name in application.inactive else project, name)
-        own[name] = [_as_bind_mount(application, mount) for mount in mounts]
+        direct_mounts[name] = [_as_bind_mount(application, mount) for mount in mounts]
     volumes_from = {
         name: [text.partition(":")[::2] for text in services[name].get("volumes_from", ())]
         for name in application.enabled
     }
-    for other in {other for listed in volumes_from.values() for other, _ in listed} & own.keys():
-        for number, mount in enumerate(own[other]):
+    for other in {
+        other for source_services in volumes_from.values() for other, _ in source_services
+    } & direct_mounts.keys():
+        for number, mount in enumerate(direct_mounts[other]):
             if mount["type"] == "volume" and not mount.get("source"):
                 # Only a volume with a name can be shared.
                 key = object_name(f"{other}{mount.get('target')}")
-                declared[key], own[other][number] = {}, {**mount, "source": key}
-    found = own
+                declared[key], direct_mounts[other][number] = {}, {**mount, "source": key}
+    all_mounts = direct_mounts
     for _ in range(sum(map(bool, volumes_from.values()))):
-        found = {
+        all_mounts = {
             name: by_target(
                 [
                     *(
                         m
                         for other, mode in volumes_from.get(name, ())
-                        for m in _shared_mounts(found, other, mode)
+                        for m in _shared_mounts(all_mounts, other, mode)
                     ),
                     *mounts,
                 ]
             )
-            for name, mounts in own.items()
+            for name, mounts in direct_mounts.items()
         }
-    return found
+    return all_mounts
 
 
 def _shared_mounts(mounts: Mapping[str, Sequence[Mount]], other: str, mode: str) -> list[Mount]:
@@ -343,27 +345,27 @@ def _as_bind_mount(application: Application, mount: Mount) -> Mount:
 
 def _networks(project: Project) -> dict[str, Any]:
     """Returns the stack's networks: bridges become overlays, and each `network_mode` an external network."""
-    found = {}
+    stack_networks = {}
     for key, network in {DEFAULT_NETWORK: {}, **project.section("networks")}.items():
-        found[key] = dict(network)
+        stack_networks[key] = dict(network)
         if network.get("external"):
             continue
-        found[key]["name"] = dns_name(project.name_of("networks", key))
+        stack_networks[key]["name"] = dns_name(project.name_of("networks", key))
         pools = network.get("ipam", {}).get("config", [])
         ipv4_pools = [pool for pool in pools if ":" not in pool.get("subnet", "")]
         if ipv4_pools != pools and not network.get("enable_ipv6"):
             # The engine ignores them too, so files switch IPv6 off with that one key.
-            found[key]["ipam"] = {**network["ipam"], "config": ipv4_pools}
+            stack_networks[key]["ipam"] = {**network["ipam"], "config": ipv4_pools}
             project.warn(("networks", key), f"network {key}: IPv6 subnets are ignored without enable_ipv6")
         if network.get("driver", "bridge") == "bridge":
             # A bridge ends at its host.
-            found[key].pop("driver", None)
-            if found[key].pop("driver_opts", None):
+            stack_networks[key].pop("driver", None)
+            if stack_networks[key].pop("driver_opts", None):
                 project.findings.ignored.add("networks.driver_opts")
     for service in project.section("services").values():
         if mode := service.get("network_mode"):
-            found[network_of_mode(mode)] = {"name": mode, "external": True}
-    return found
+            stack_networks[network_of_mode(mode)] = {"name": mode, "external": True}
+    return stack_networks
 
 
 def _used(project: Project, kind: str, services: Mapping[str, Any]) -> dict[str, Any]:
@@ -375,11 +377,11 @@ def _used(project: Project, kind: str, services: Mapping[str, Any]) -> dict[str,
             for service in services.values()
             for route in _routes_with_options(service)
         }
-    found = {key: dict(declared) for key, declared in project.section(kind).items() if key in used}
-    for key, declared in found.items():
+    used_objects = {key: dict(declared) for key, declared in project.section(kind).items() if key in used}
+    for key, declared in used_objects.items():
         if not declared.get("external"):
             declared["name"] = object_name(project.name_of(kind, key))
             if kind == "configs" and not declared.keys() & {"file", "environment"}:
                 # A config cannot be empty.
                 declared.setdefault("content", "\n")
-    return found
+    return used_objects

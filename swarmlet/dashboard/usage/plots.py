@@ -76,12 +76,12 @@ class Plots:
             tasks = sorted((await control.list_tasks(request)).tasks, key=lambda t: -seconds(t.created_at))
             recent = dict.fromkeys(task.service_id for task in tasks if seconds(task.created_at) >= since)
             service_ids = list(recent)[:_SERVICES_MAX]
-        found: list[Row] = []
+        rows: list[Row] = []
         for service_id in service_ids:
             # It may have been removed, or the swarm has no history yet.
             with suppress(SwarmletError):
                 response = await control.list_revisions(pb.ListRevisionsRequest(reference=service_id))
-                found += (
+                rows += (
                     {
                         "at": seconds(revision.created_at),
                         "service": revision.spec.name,
@@ -92,7 +92,7 @@ class Plots:
                     for revision in response.revisions
                     if seconds(revision.created_at) >= since
                 )
-        return sorted(found, key=lambda row: row["at"])
+        return sorted(rows, key=lambda row: row["at"])
 
 
 def _traffic(series: pb.UsageSeries) -> Row:

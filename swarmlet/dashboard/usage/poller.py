@@ -30,7 +30,7 @@ class UsagePoller(SharedPoller):
     def __init__(self, node: Node) -> None:
         super().__init__(_LINGER_SECONDS)
         self._node = node
-        self._known: dict[str, tuple[float, list[pb.TaskStats]]] = {}
+        self._reports: dict[str, tuple[float, list[pb.TaskStats]]] = {}
 
     def sums(self) -> dict[str, Any]:
         """Returns the usage by service and node: percent of one processor, and bytes of memory."""
@@ -62,12 +62,14 @@ class UsagePoller(SharedPoller):
     def _fresh(self) -> Iterator[tuple[str, list[pb.TaskStats]]]:
         """Drops stale reports, and returns each remaining node's id with its task statistics."""
         now = time.monotonic()
-        self._known = {node: known for node, known in self._known.items() if now - known[0] < _STALE_SECONDS}
-        return ((node, tasks) for node, (_, tasks) in self._known.items())
+        self._reports = {
+            node: report for node, report in self._reports.items() if now - report[0] < _STALE_SECONDS
+        }
+        return ((node, tasks) for node, (_, tasks) in self._reports.items())
 
     def _forget(self) -> None:
         """Clears the cached statistics."""
-        self._known.clear()
+        self._reports.clear()
 
     async def _run(self) -> None:
         """Streams task statistics into the cache, and reconnects after errors."""
@@ -77,7 +79,10 @@ class UsagePoller(SharedPoller):
                 async with aclosing(self._node.control().service_stats(request)) as responses:
                     async for response in responses:
                         if response.stats.node_id:
-                            self._known[response.stats.node_id] = time.monotonic(), list(response.stats.tasks)
+                            self._reports[response.stats.node_id] = (
+                                time.monotonic(),
+                                list(response.stats.tasks),
+                            )
             except SwarmletError as error:
                 log.debug("cannot read the resource usage of tasks", reason=error.message)
             await asyncio.sleep(_RETRY_SECONDS)

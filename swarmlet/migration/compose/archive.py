@@ -225,24 +225,24 @@ def _without_project_files(
     if files.single_file:
         yield _new_member(".", tarfile.DIRTYPE, 0o755), None
     missing = {path for path in files.members if not _is_left_out(path, files)}
-    former = {parent for path in files.versions for parent in path.parents} - files.members.keys()
+    previous_folders = {parent for path in files.versions for parent in path.parents} - files.members.keys()
     deferred: dict[PurePosixPath, tarfile.TarInfo] = {}
-    for member, found in entries:
-        path, content = PurePosixPath(member.name), found
+    for member, member_file in entries:
+        path, content = PurePosixPath(member.name), member_file
         missing.discard(path)
         if _is_left_out(path, files) or _is_checkout_metadata(member, files):
             continue
-        if member.isdir() and path in former:
+        if member.isdir() and path in previous_folders:
             # Git removes a folder with its last file, so this one waits for a file that is brought.
             deferred[path] = member
             continue
         if path in files.versions and not member.isdir():
             if member.size <= UNPACKED_BYTES_MAX:
-                data = os.fsencode(member.linkname) if found is None else found.read()
+                data = os.fsencode(member.linkname) if member_file is None else member_file.read()
                 if blob_ids(data) & files.versions[path]:
                     contents.dropped += [] if path in files.members else [member.name]
                     continue
-                content = None if found is None else io.BytesIO(data)
+                content = None if member_file is None else io.BytesIO(data)
             contents.changed += [member.name] if path in files.members else []
         if path in files.members and not _is_changed_by_commit(path, files):
             record.imported.append(path_key(_record_path(path)))

@@ -90,12 +90,14 @@ class Discovery:
         self._volumes = self.server.volumes()
         self._tracking = Tracking(self.server)
         self._all_containers = self.server.containers()
-        own = [
+        project_containers = [
             container
             for container in self._all_containers
             if _label(container, _PROJECT_LABEL) == self.project
         ]
-        self._containers = [container for container in own if _label(container, _ONE_OFF_LABEL) != "True"]
+        self._containers = [
+            container for container in project_containers if _label(container, _ONE_OFF_LABEL) != "True"
+        ]
         self._explained: set[str] = set()
         """The sources that are brought, or that an omission names."""
 
@@ -257,8 +259,8 @@ class Discovery:
                 if is_inherited and not is_inside:
                     self.items.append(item)
                 else:
-                    advice = "If it holds data, mount a named volume there, and import again"
-                    self.omissions.append(f"{item}: each new container gets a new one. {advice}")
+                    hint = "If it holds data, mount a named volume there, and import again"
+                    self.omissions.append(f"{item}: each new container gets a new one. {hint}")
 
     def _add_unused(self) -> None:
         """Adds omissions for the project's remaining volumes and paths on the old server."""
@@ -288,8 +290,10 @@ class Discovery:
 
     def _containers_of(self, key: str) -> list[Json]:
         """Returns the old containers of a Compose service, ordered by their number."""
-        found = [container for container in self._containers if _label(container, _SERVICE_LABEL) == key]
-        return sorted(found, key=lambda container: int(_label(container, _NUMBER_LABEL) or 1))
+        service_containers = [
+            container for container in self._containers if _label(container, _SERVICE_LABEL) == key
+        ]
+        return sorted(service_containers, key=lambda container: int(_label(container, _NUMBER_LABEL) or 1))
 
 
 def writers(containers: list[Json], project: str, item: Item) -> Iterator[Json]:

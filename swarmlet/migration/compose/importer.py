@@ -97,18 +97,20 @@ class Importer:
     def _last_starts(self) -> dict[str, str]:
         """Returns when each writer of the old data has last started. Raises CliError while one runs."""
         containers = self.server.containers()
-        found = {
+        writers_by_id = {
             container["Id"]: container
             for placed in self.plan
             for container in writers(containers, self.project, placed.item)
             if not (placed.is_in_place and is_task(container))
         }
-        if names := sorted(writer["Names"][0].lstrip("/") for writer in found.values() if is_running(writer)):
+        if names := sorted(
+            writer["Names"][0].lstrip("/") for writer in writers_by_id.values() if is_running(writer)
+        ):
             raise CliError(
                 f"containers on {self.server} still write to the data: {', '.join(names)}. First run "
                 '"docker compose stop" there'
             )
-        return {name: self.server.last_start(container) for name, container in found.items()}
+        return {name: self.server.last_start(container) for name, container in writers_by_id.items()}
 
     def _replacements(self) -> list[str]:
         """Returns a warning for each volume or path whose existing data would be replaced."""
@@ -123,11 +125,11 @@ class Importer:
         """Prompts before existing data is replaced, unless --replace is given. Raises CliError."""
         replacements, warnings = self._replacements(), Warnings()
         if replacements and not (self.may_replace or warnings.can_ask):
-            advice = (
+            hint = (
                 "Nothing was changed. With --replace, the services stop and get the old server's data, "
                 "and a copy of the present data is kept"
             )
-            raise CliError("\n".join([*replacements, advice]))
+            raise CliError("\n".join([*replacements, hint]))
         if replacements and not self.may_replace:
             warnings.give([*replacements, "a copy of the present data is kept"], asks=True)
 
@@ -165,12 +167,12 @@ class Importer:
         size = format_size(contents.size_bytes, 3)
         files = counted(contents.file_count, "file")
         _say(f"Imported and verified {item} on {placed.hostname}: {files}, {size}")
-        for kept in result.kept:
-            _say(f"  Its former data is kept in {describe_claimed(kept.name)}")
-            if not is_path(kept.name):
+        for saved_copy in result.kept:
+            _say(f"  Its former data is kept in {describe_claimed(saved_copy.name)}")
+            if not is_path(saved_copy.name):
                 volume = volume_argument(placed.key)
-                _say(f"  To return to it: swarmlet volume restore --from {kept.name} {volume}")
-                _say(f"  To remove it:    swarmlet volume rm --node {kept.hostname} {kept.name}")
+                _say(f"  To return to it: swarmlet volume restore --from {saved_copy.name} {volume}")
+                _say(f"  To remove it:    swarmlet volume rm --node {saved_copy.hostname} {saved_copy.name}")
         attention.warn(result.warnings)
 
 

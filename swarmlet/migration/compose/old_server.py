@@ -63,8 +63,8 @@ class OldServer(EngineClient):
 
     def containers(self) -> list[Json]:
         """Lists all containers, stopped ones too, except the import's temporary ones."""
-        listed: list[Json] = self.get("/containers/json?all=1")
-        return [container for container in listed if _LABEL not in (container["Labels"] or {})]
+        entries: list[Json] = self.get("/containers/json?all=1")
+        return [container for container in entries if _LABEL not in (container["Labels"] or {})]
 
     def last_start(self, container: Json) -> str:
         return str(self.get(f"/containers/{container['Id']}/json")["State"]["StartedAt"])

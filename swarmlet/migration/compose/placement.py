@@ -65,13 +65,17 @@ class Swarm:
     def _anonymous_name(self, item: Item) -> str:
         """Returns the volume that the slot has already, or a name that is the same in every attempt."""
         assert item.owner is not None
-        place = (item.owner.service, item.owner.slot, item.owner.target)
+        owner_key = (item.owner.service, item.owner.slot, item.owner.target)
         claims = [volume.claim for volume in self.volumes if volume.claim.HasField("owner")]
-        own = [
-            claim for claim in claims if (claim.owner.service, claim.owner.slot, claim.owner.target) == place
+        slot_claims = [
+            claim
+            for claim in claims
+            if (claim.owner.service, claim.owner.slot, claim.owner.target) == owner_key
         ]
-        newest = max(own, key=lambda claim: claim.created_at.ToNanoseconds(), default=None)
-        return newest.spec.name if newest else hashlib.sha256(f"{item.source} {place}".encode()).hexdigest()
+        newest = max(slot_claims, key=lambda claim: claim.created_at.ToNanoseconds(), default=None)
+        return (
+            newest.spec.name if newest else hashlib.sha256(f"{item.source} {owner_key}".encode()).hexdigest()
+        )
 
     def _copies(self, item: Item) -> list[pb.Volume]:
         """Returns the nodes' existing copies of the item's volume or path, except superseded ones."""

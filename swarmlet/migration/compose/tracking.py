@@ -32,8 +32,8 @@ class Tracking:
         data = self._server.read_file(str(repository / ".git/index"))
         if data is None and (link := self._server.read_file(str(repository / ".git"))):
             # A submodule or a worktree names the folder that has its index.
-            place = os.fsdecode(link).removeprefix("gitdir:").strip()
-            data = self._server.read_file(posixpath.normpath(repository / place / "index"))
+            git_directory = os.fsdecode(link).removeprefix("gitdir:").strip()
+            data = self._server.read_file(posixpath.normpath(repository / git_directory / "index"))
         try:
             entries = parse_index(data) if data else {}
         except GitFailed:

@@ -35,8 +35,10 @@ def import_swarm(client: Client, manager: Engine, *, with_registry_auth: bool) -
         swarm = read_swarm(manager)
     check_hostnames(client, swarm)
     with manager.host.step("read the secrets"):
-        known = {secret.spec.name for secret in client.find(pb.Secret)}
-        read_secrets(manager, [secret for secret in swarm.secrets if secret["Spec"]["Name"] not in known])
+        existing_names = {secret.spec.name for secret in client.find(pb.Secret)}
+        read_secrets(
+            manager, [secret for secret in swarm.secrets if secret["Spec"]["Name"] not in existing_names]
+        )
         plan = make_plan(swarm, client.find(pb.Node))
     fail_with(conflicts(client, plan, joined_hosts(client)))
     with importing(client) as recorded:
@@ -144,14 +146,14 @@ def joined_hosts(client: Client) -> dict[str, str]:
 
 def existing_objects(client: Client) -> set[str]:
     """Returns the kind and name of each object that an import creates: "service shop_db"."""
-    found: Iterable[pb.Network | pb.Secret | pb.Config | pb.Service]
-    found = [
+    stored_objects: Iterable[pb.Network | pb.Secret | pb.Config | pb.Service]
+    stored_objects = [
         *client.find(pb.Network),
         *client.find(pb.Secret),
         *client.find(pb.Config),
         *client.find(pb.Service),
     ]
-    return {f"{kind_of(stored.spec)} {stored.spec.name}" for stored in found}
+    return {f"{kind_of(stored.spec)} {stored.spec.name}" for stored in stored_objects}
 
 
 def check_hostnames(client: Client, swarm: DockerSwarm) -> None:
@@ -162,15 +164,15 @@ def check_hostnames(client: Client, swarm: DockerSwarm) -> None:
         for member in client.find(pb.Node)
         if member.status.state != pb.NODE_STATE_DOWN
     }
-    seen = set()
+    seen_names = set()
     for node in swarm.nodes:
         # A host that has moved is drained, and Docker takes a while to see that it is gone.
         if node["Status"]["State"] == "ready" and node["Spec"]["Availability"] != "drain":
             if (name := hostname_of(node)) in joined.keys() - up:
                 raise CliError(f'{name} is in Docker\'s swarm, and Down here: run "swarmlet node rm {name}"')
-            if name in seen or name in joined:
+            if name in seen_names or name in joined:
                 raise CliError(f"two hosts have the name {name}, and one is in Docker's swarm: rename one")
-            seen.add(name)
+            seen_names.add(name)
 
 
 def _awaits_another(claim: pb.VolumeClaimSpec, hostname: str) -> bool:
@@ -193,8 +195,10 @@ def _update_awaited_hosts(client: Client, service: pb.Service, hosts: Collection
 def _set_awaited_hosts(spec: pb.ServiceSpec, hosts: Collection[str]) -> None:
     """Replaces the constraints that keep the service waiting with one for each of the hosts."""
     constraints = spec.task_template.placement.constraints
-    own: Sequence[str] = [constraint for constraint in constraints if not constraint.startswith(WAITS_FOR)]
-    constraints[:] = [*own, *(WAITS_FOR + hostname for hostname in sorted(hosts))]
+    user_constraints: Sequence[str] = [
+        constraint for constraint in constraints if not constraint.startswith(WAITS_FOR)
+    ]
+    constraints[:] = [*user_constraints, *(WAITS_FOR + hostname for hostname in sorted(hosts))]
 
 
 def _show_waiting(plan: MigrationPlan, joined: Collection[str]) -> None:

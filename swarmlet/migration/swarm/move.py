@@ -296,7 +296,7 @@ class Move:
             fail_with(conflicts(client, plan, joined))
             # The drain would start their tasks anew, from a spec that may not work.
             updates = {service["Spec"]["Name"]: unfinished_update(service) for service in swarm.services}
-            fail_with([f"service {name}: {why}" for name, why in updates.items() if why])
+            fail_with([f"service {name}: {reason}" for name, reason in updates.items() if reason])
             _check_imported(client, manager, swarm, plan, None if is_last else local)
         elif problems := [str(problem) for problem in plan.problems if is_last or problem.kind == "service"]:
             raise Refused("\n- ".join(["this could not be imported afterwards:", *problems]))
@@ -333,11 +333,11 @@ class Move:
         availability: pb.NodeAvailability.ValueType | None,
     ) -> None:
         """Gives the node its former labels and availability, and releases the services that wait for it."""
-        former = from_docker(pb.NodeSpec, record.node["Spec"])
+        previous_spec = from_docker(pb.NodeSpec, record.node["Spec"])
 
         def edit(node: pb.Node) -> None:
-            node.spec.labels.update({**former.labels, **node.spec.labels})
-            node.spec.availability = former.availability if availability is None else availability
+            node.spec.labels.update({**previous_spec.labels, **node.spec.labels})
+            node.spec.availability = previous_spec.availability if availability is None else availability
 
         with self._host.step("copy its labels"):
             client.update(pb.Node, enroll.node_id_of(options, self._host), edit)

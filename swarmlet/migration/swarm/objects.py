@@ -69,8 +69,8 @@ def create_missing(client: Client, specs: Specs, *, with_registry_auth: bool) ->
     errors += failures_of(create, missing(specs.secrets, client.find(pb.Secret)))
     errors += failures_of(create, missing(specs.configs, client.find(pb.Config)))
     for kind in (pb.Network, pb.Secret, pb.Config):
-        listed: Iterable[Any] = client.find(kind)
-        ids |= {(kind_of(kind), stored.spec.name): stored.id for stored in listed}
+        stored_objects: Iterable[Any] = client.find(kind)
+        ids |= {(kind_of(kind), stored.spec.name): stored.id for stored in stored_objects}
     # The swarm chooses the lowest free port, which a service that comes later may name.
     services = sorted(
         specs.services, key=lambda spec: any(not port.published_port for port in spec.endpoint_spec.ports)
@@ -129,18 +129,20 @@ def is_made_by_users(network: Mapping[str, Any]) -> bool:
     return network["Scope"] == "swarm" and not network["Ingress"] and not predefined
 
 
-def network_spec(shown: Mapping[str, Any]) -> pb.NetworkSpec:
+def network_spec(description: Mapping[str, Any]) -> pb.NetworkSpec:
     """Converts a network as `docker network inspect` shows it. It keeps its subnets."""
-    if (shown.get("ConfigFrom") or {}).get("Network"):
+    if (description.get("ConfigFrom") or {}).get("Network"):
         # A node with a task on it shows the settings of its own configuration network.
-        return read_resource({**shown, "Options": None, "IPAM": None, "EnableIPv6": False})
-    options = {key: value for key, value in (shown["Options"] or {}).items() if key != VXLAN_OPTION}
-    return read_resource({**shown, "Options": options, "IPAM": {"Config": shown["IPAM"]["Config"]}})
+        return read_resource({**description, "Options": None, "IPAM": None, "EnableIPv6": False})
+    options = {key: value for key, value in (description["Options"] or {}).items() if key != VXLAN_OPTION}
+    return read_resource(
+        {**description, "Options": options, "IPAM": {"Config": description["IPAM"]["Config"]}}
+    )
 
 
-def service_spec(shown: Mapping[str, Any], networks: Mapping[str, str]) -> pb.ServiceSpec:
+def service_spec(description: Mapping[str, Any], networks: Mapping[str, str]) -> pb.ServiceSpec:
     """Converts a service's spec. `networks` has their names by id; raises CliError if one is missing."""
-    spec = from_docker(pb.ServiceSpec, shown)
+    spec = from_docker(pb.ServiceSpec, description)
     fill_defaults(spec)
     task = spec.task_template
     for attachment in task.networks:

@@ -67,8 +67,8 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPl
     specs.configs = [from_docker(pb.ConfigSpec, config["Spec"]) for config in swarm.configs]
     for spec in (secret["Spec"] for secret in swarm.secrets):
         if reason := why_unreadable(spec):
-            advice = 'create it with "swarmlet secret create"'
-            plan.problems.append(objects.Refusal("secret", spec["Name"], f"{reason}; {advice}"))
+            hint = 'create it with "swarmlet secret create"'
+            plan.problems.append(objects.Refusal("secret", spec["Name"], f"{reason}; {hint}"))
         else:
             specs.secrets.append(from_docker(pb.SecretSpec, spec))
     nodes = [from_docker(pb.Node, node) for node in swarm.nodes]
@@ -281,8 +281,8 @@ def _keep_on_hosts(spec: pb.ServiceSpec, hosts: set[str], nodes: list[pb.Node]) 
     Constraints on roles do not count: the first host that moves becomes a manager, and others may.
     """
     constraints = spec.task_template.placement.constraints
-    own = [constraint for constraint in constraints if not _ROLE.match(constraint)]
-    others, added = sorted(_matching_hostnames(own, nodes) - hosts), []
+    user_constraints = [constraint for constraint in constraints if not _ROLE.match(constraint)]
+    others, added = sorted(_matching_hostnames(user_constraints, nodes) - hosts), []
     if others:
         added = (
             [f"node.hostname!={hostname}" for hostname in others]
@@ -294,7 +294,7 @@ def _keep_on_hosts(spec: pb.ServiceSpec, hosts: set[str], nodes: list[pb.Node]) 
     # Its own may have been added by `docker service update`, and be in no file either.
     excluding = [
         constraint
-        for constraint in own
+        for constraint in user_constraints
         if _matching_hostnames([constraint], nodes) != _matching_hostnames([], nodes)
     ]
     _record_guard(spec, *added, *(() if added and len(hosts) == 1 else excluding))

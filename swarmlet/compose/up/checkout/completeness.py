@@ -100,8 +100,10 @@ def build_uses(builds: Mapping[str, Mapping[str, Any]]) -> Iterator[Use]:
         dockerfile = Path(build["context"], build.get("dockerfile") or "Dockerfile")
         for context in map(Path, (build["context"], *build.get("additional_contexts", {}).values())):
             if context.is_absolute():
-                own = [Path(f"{dockerfile}.dockerignore")] if context == Path(build["context"]) else []
-                yield Use(context, ignore_rule([*own, context / ".dockerignore"]), is_context=True)
+                ignore_files = (
+                    [Path(f"{dockerfile}.dockerignore")] if context == Path(build["context"]) else []
+                )
+                yield Use(context, ignore_rule([*ignore_files, context / ".dockerignore"]), is_context=True)
 
 
 def _missing_entries(repository: Path, entries: Sequence[git.IndexEntry]) -> Iterator[_Missing]:
@@ -136,8 +138,8 @@ def _real_path(path: Path) -> Path:
 def _overlaps(path: Path, others: Iterable[Path]) -> bool:
     """Whether the path equals, contains or lies within one of the others."""
     # Compares strings for speed, since this runs for every file of a repository.
-    own = f"{path}/"
-    return any(own.startswith(f"{other}/") or str(other).startswith(own) for other in others)
+    prefix = f"{path}/"
+    return any(prefix.startswith(f"{other}/") or str(other).startswith(prefix) for other in others)
 
 
 def _depends(use: Use, path: Path) -> bool:
@@ -176,10 +178,10 @@ def _describe(missing: Iterable[_Missing]) -> list[Notice]:
     notices = []
     for (kind, repository), paths in groups.items():
         is_of_files = kind in (_Kind.DELETED, _Kind.SPARSE)
-        found = sorted({_outermost_absent(path) if is_of_files else path for path in paths})
-        names = first_few([os.path.relpath(path) for path in found], _NAMES_MAX)
+        missing_paths = sorted({_outermost_absent(path) if is_of_files else path for path in paths})
+        names = first_few([os.path.relpath(path) for path in missing_paths], _NAMES_MAX)
         text = f"this checkout is incomplete: it has {kind.value} ({names})"
-        notices.append(Notice(text, _remedy(kind, repository, found)))
+        notices.append(Notice(text, _remedy(kind, repository, missing_paths)))
     return notices
 
 
@@ -202,13 +204,13 @@ def _remedy(kind: _Kind, repository: Path, paths: Sequence[Path]) -> str:
         return f'Install Git LFS, and run "{command} lfs install --local" and "{command} lfs pull"'
     # Otherwise a name such as [id].js would stand for other files too.
     command += " --literal-pathspecs" if any(re.search(r"^:|[*?[\\]", name) for name in names) else ""
-    listed = shlex.join(names)
+    quoted_names = shlex.join(names)
     if kind is _Kind.DELETED:
         return (
-            f'If you have deleted them on purpose, tell git with "{command} rm -r -- {listed}". '
-            f'Otherwise run "{command} restore -- {listed}"'
+            f'If you have deleted them on purpose, tell git with "{command} rm -r -- {quoted_names}". '
+            f'Otherwise run "{command} restore -- {quoted_names}"'
         )
-    update = f'Run "{command} submodule update --init --recursive --checkout -- {listed}"'
+    update = f'Run "{command} submodule update --init --recursive --checkout -- {quoted_names}"'
     alternative = "git rm" if kind is _Kind.SUBMODULE else "git add"
     return f'{update}. If you want it as it is, tell git with "{alternative}"'
 

@@ -56,8 +56,8 @@ class Checkout:
             ignored = _git(self.folder, "check-ignore", "-z", "--stdin", stdin=names)
         except GitFailed:
             return set()
-        found = {path for path, data in contents.items() if blob_ids(data) & blobs.get(path, set())}
-        return found - {self.folder / name for name in ignored}
+        tracked_paths = {path for path, data in contents.items() if blob_ids(data) & blobs.get(path, set())}
+        return tracked_paths - {self.folder / name for name in ignored}
 
 
 def committed_blobs(folder: Path) -> dict[Path, set[str]]:

@@ -80,16 +80,16 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
         Source(os.path.relpath(path, cwd) if path.is_absolute() else "stdin", read_text(path, read_file))
         for path in paths
     ]
-    given = options.project_name or variables.get(_NAME_VARIABLE, "")
+    requested_name = options.project_name or variables.get(_NAME_VARIABLE, "")
     try:
         # With a copy, as the name may use a variable that is set below.
         written = _written_name(sources, Variables({**variables}))
     except ComposeError:
-        if not given:
+        if not requested_name:
             raise
         written = ""
-    own = written or _normalize_project_name(directory.name)
-    name = variables[_NAME_VARIABLE] = checked_name(given) or own
+    default_name = written or _normalize_project_name(directory.name)
+    name = variables[_NAME_VARIABLE] = checked_name(requested_name) or default_name
     if not name:
         raise ComposeError(f"the name of {directory} gives no project name: choose one with --project-name")
     profiles = options.profiles or _split_list(variables.get("COMPOSE_PROFILES", ""), ",")
@@ -101,8 +101,8 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
         profiles,
         findings,
         has_implicit_override=is_implicit and len(paths) > 1,
-        overridden_name=own if own != name else "",
-        is_named_after_folder=not (given or written),
+        overridden_name=default_name if default_name != name else "",
+        is_named_after_folder=not (requested_name or written),
     )
 
 
@@ -134,9 +134,9 @@ def _add_env_files(
     paths: Sequence[Path], variables: Variables, findings: Diagnostics, read_file: ReadFile
 ) -> None:
     """Loads env files into `variables`. Later files override earlier ones, but not existing variables."""
-    given = set(variables)
+    preset_names = set(variables)
     for path in paths:
-        add_dotenv(read_text(path, read_file), str(path), variables, findings, given)
+        add_dotenv(read_text(path, read_file), str(path), variables, findings, preset_names)
 
 
 def _default_files(start: Path) -> list[Path]:

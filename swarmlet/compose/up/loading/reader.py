@@ -108,8 +108,8 @@ class _Reader(Reader):
         """Adds included objects, and the entries of `files` and `data`."""
         super()._merge_included(content, included)
         for key, entries in _lists_of(included).items():
-            own = content.get(EXTENSION, {})
-            content[EXTENSION] = {**own, key: [*own.get(key, ()), *entries]}
+            local_extension = content.get(EXTENSION, {})
+            content[EXTENSION] = {**local_extension, key: [*local_extension.get(key, ()), *entries]}
 
     def _with_absolute_lists(self, file: File, owner: dict[str, Any]) -> dict[str, Any]:
         """Makes the entries of `files` and `data` absolute, if they are not relative to the main project."""
@@ -149,8 +149,10 @@ class _Reader(Reader):
         """Fills in variables without a value from the project's variables; empty ones stay empty."""
         for owner in (service, *service.get("pre_start", ())):
             if "environment" in owner:
-                given = owner["environment"].items()
-                owner["environment"] = {k: self._passed_on(k) if text is None else text for k, text in given}
+                entries = owner["environment"].items()
+                owner["environment"] = {
+                    k: self._passed_on(k) if text is None else text for k, text in entries
+                }
         return service
 
     def read_env_files(self, project: Project, name: str, service: dict[str, Any]) -> None:
@@ -160,31 +162,34 @@ class _Reader(Reader):
             ("environment", "env_file", service.pop("env_file", ())),
             ("labels", "label_file", label_files),
         ):
-            own = service.get(key, {})
-            found: dict[str, str] = {}
+            inline_values = service.get(key, {})
+            file_values: dict[str, str] = {}
             for file in files:
                 try:
-                    found |= self._file_entries(file, {**found, **own})
+                    file_values |= self._file_entries(file, {**file_values, **inline_values})
                 except ComposeError as error:
                     if file.get("required", True) or not isinstance(error, NoSuchFile):
                         project.refuse(("services", name, file_key), str(error))
             if key == "environment":
-                self.variables.outside.of_env_files.update(found.values())
-            if found:
-                service[key] = {**found, **own}
+                self.variables.outside.of_env_files.update(file_values.values())
+            if file_values:
+                service[key] = {**file_values, **inline_values}
 
     def _file_entries(self, file: Mapping[str, Any], earlier: Mapping[str, str | None]) -> dict[str, str]:
         """Reads the variables of an env or label file, which may refer to the `earlier` ones."""
         text = self._env_text(Path(file["path"]))
         project_variables = file.get("variables", self.variables)
-        known = {**{key: value for key, value in earlier.items() if value is not None}, **project_variables}
-        variables = Variables(known, self.budget)
+        visible_values = {
+            **{key: value for key, value in earlier.items() if value is not None},
+            **project_variables,
+        }
+        variables = Variables(visible_values, self.budget)
         variables.lookups = self.variables.lookups
         if file.get("format") == "raw":
             return raw_variables(text, variables)
-        found = add_dotenv(text, file["path"], variables, self.findings, known.keys())
+        file_values = add_dotenv(text, file["path"], variables, self.findings, visible_values.keys())
         self.variables.missing.update(variables.missing)
-        return found
+        return file_values
 
 
 def _lists_of(owner: Mapping[str, Any]) -> dict[str, Sequence[str]]:
@@ -212,10 +217,10 @@ def _active(services: Mapping[str, Any], profiles: Sequence[str], selected: Coll
         for name, service in services.items()
         if "profiles" not in service or requested.intersection((*service["profiles"], "*"))
     }
-    found: set[str] = set()
+    active_names: set[str] = set()
     pending = list(selected or enabled)
     while pending:
-        if (name := pending.pop()) in enabled and name not in found:
-            found.add(name)
+        if (name := pending.pop()) in enabled and name not in active_names:
+            active_names.add(name)
             pending += services[name].get("depends_on", {})
-    return found
+    return active_names

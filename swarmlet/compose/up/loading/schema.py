@@ -39,14 +39,14 @@ R = TypeVar("R", bound=Record)
 class _Unchecked(FieldType):
     """The field type of an unsupported key, which accepts any value."""
 
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         return value
 
 
 def _extended_record(record: R, **fields: FieldType) -> R:
     """Copies the record with added or replaced `fields`, and accepts its unused keys without validation."""
-    kept = dict.fromkeys(record.unused, _Unchecked())
-    return replace(record, fields={**kept, **record.fields, **fields}, unused=())
+    unchecked_fields = dict.fromkeys(record.unused, _Unchecked())
+    return replace(record, fields={**unchecked_fields, **record.fields, **fields}, unused=())
 
 
 def _nested_record(record: FieldType, *keys: str) -> Record:
@@ -101,13 +101,13 @@ def split_words(text: str) -> list[str]:
 class _Command(Command):
     """An empty command differs from a missing one: it replaces the image's."""
 
-    def read(self, value: Any, place: Location) -> Any:
+    def read(self, value: Any, location: Location) -> Any:
         if not isinstance(value, str):
-            return None if value is None else super().read(value, place)
+            return None if value is None else super().read(value, location)
         try:
             return split_words(value)
         except ValueError as error:
-            raise place.error(f"is not a valid command: {error}") from None
+            raise location.error(f"is not a valid command: {error}") from None
 
     def is_absent(self, value: Any) -> bool:
         return value is None
@@ -116,57 +116,57 @@ class _Command(Command):
 class _Duration(Duration):
     """A duration that may also have days and weeks, as in Compose."""
 
-    def read(self, value: Any, place: Location) -> str:
-        def in_hours(found: re.Match[str]) -> str:
-            return f"{int(found[1]) * (24 if found[2] == 'd' else 7 * 24)}h"
+    def read(self, value: Any, location: Location) -> str:
+        def in_hours(match: re.Match[str]) -> str:
+            return f"{int(match[1]) * (24 if match[2] == 'd' else 7 * 24)}h"
 
-        return super().read(re.sub(r"(?<![0-9.])([0-9]{1,9})([dw])", in_hours, str(value)), place)
+        return super().read(re.sub(r"(?<![0-9.])([0-9]{1,9})([dw])", in_hours, str(value)), location)
 
 
 class _MemoryLimit(Size):
-    def read(self, value: Any, place: Location) -> str:
-        return "0" if value in (-1, "-1") else super().read(value, place)
+    def read(self, value: Any, location: Location) -> str:
+        return "0" if value in (-1, "-1") else super().read(value, location)
 
 
 class _RestartCondition(Word):
     """A restart condition that may also be a value of `restart`, as in Compose."""
 
-    def read(self, value: Any, place: Location) -> str:
+    def read(self, value: Any, location: Location) -> str:
         synonyms = {"always": "any", "unless-stopped": "any", "no": "none"}
-        return super().read(synonyms.get(value, value) if isinstance(value, str) else value, place)
+        return super().read(synonyms.get(value, value) if isinstance(value, str) else value, location)
 
 
 class _Ports(Ports):
-    def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
-        return self.extend([], super().read(value, place))
+    def read(self, value: Any, location: Location) -> list[dict[str, Any]]:
+        return self.extend([], super().read(value, location))
 
-    def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def extend(self, base: list[dict[str, Any]], override: list[dict[str, Any]]) -> list[dict[str, Any]]:
         def key(port: dict[str, Any]) -> Hashable:
             return port.get("host_ip"), port.get("published"), port.get("target"), port.get("protocol", "tcp")
 
-        return [*{key(port): port for port in (*base, *own)}.values()]
+        return [*{key(port): port for port in (*base, *override)}.values()]
 
 
 class _PublishedPort(Integer):
-    def read(self, value: Any, place: Location) -> int:
-        return 0 if value == "" else super().read(value, place)
+    def read(self, value: Any, location: Location) -> int:
+        return 0 if value == "" else super().read(value, location)
 
 
 class _Mount(Mount):
-    def read(self, value: Any, place: Location) -> Any:
-        found = super().read(value, place)
-        if found is not BROKEN and "target" in found:
-            found["target"] = posixpath.normpath(found["target"])
-        return found
+    def read(self, value: Any, location: Location) -> Any:
+        long_form = super().read(value, location)
+        if long_form is not BROKEN and "target" in long_form:
+            long_form["target"] = posixpath.normpath(long_form["target"])
+        return long_form
 
 
 def _short_mount(text: str) -> dict[str, Any]:
     """Expands a mount's short syntax, including the SELinux options `z` and `Z`."""
-    found = split_volume(text)
+    long_form = split_volume(text)
     labels = {"z", "Z"}.intersection(text.split(":")[2].split(",")) if text.count(":") == 2 else ()
-    if labels and found["type"] == "bind":
-        found.setdefault("bind", {})["selinux"] = min(labels)
-    return found
+    if labels and long_form["type"] == "bind":
+        long_form.setdefault("bind", {})["selinux"] = min(labels)
+    return long_form
 
 
 _RESOURCES = _nested_record(schema.DEPLOY, "resources")

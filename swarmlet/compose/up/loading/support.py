@@ -66,8 +66,8 @@ def check_support(project: Project) -> list[str]:
         for key in service.keys() & _REFUSED.keys():
             values = service[key] if isinstance(service[key], list) else [service[key]]
             if not all(re.fullmatch(_SUPPORTED_VALUES.get(key, ""), str(value)) for value in values):
-                shown = f"{key}: {service[key]}" if isinstance(service[key], str) else key
-                text = f"service {name}: `{shown}` cannot be carried out in a swarm: {_REFUSED[key]}"
+                setting = f"{key}: {service[key]}" if isinstance(service[key], str) else key
+                text = f"service {name}: `{setting}` cannot be carried out in a swarm: {_REFUSED[key]}"
                 project.refuse(("services", name, key), text)
         if service.get("pull_policy") == "never" and "build" not in service:
             text = "pull_policy: never only keeps the tag from being looked up: nodes still try to pull it"

@@ -44,14 +44,14 @@ def amended(data: bytes, lists: Lists) -> bytes | None:
 def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:
     """Appends the entries to the list `x-swarmlet.KEY` in the YAML text, creating it if necessary."""
     root = next(yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader))
-    found = _find(root, EXTENSION)
-    if found is None:
+    key_and_value = _find(root, EXTENSION)
+    if key_and_value is None:
         if isinstance(root, yaml.MappingNode) and root.flow_style:
             return _at_start(text, root, {EXTENSION: {key: entries}})
         return _with_lines(text, root.end_mark.index, ["", *as_yaml({key: entries}).split("\n")])
-    section_key, section = found
-    found = _find(section, key)
-    if found is None:
+    section_key, section = key_and_value
+    key_and_value = _find(section, key)
+    if key_and_value is None:
         if isinstance(section, yaml.MappingNode) and section.flow_style:
             return _at_start(text, section, {key: entries})
         indent = section.value[0][0].start_mark.column if section.value else section_key.start_mark.column + 2
@@ -59,7 +59,7 @@ def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:
         return _with_lines(
             text, _next_line_start(text, _end(section) if section.value else _end(section_key)), lines
         )
-    list_key, items = found
+    list_key, items = key_and_value
     if not isinstance(items, yaml.SequenceNode):
         return _with_lines(
             text,
@@ -91,8 +91,8 @@ def _end(node: yaml.Node) -> int:
 
 
 def _next_line_start(text: str, index: int) -> int:
-    found = _LINE_END.search(text, index)
-    return found.end() if found else len(text)
+    match = _LINE_END.search(text, index)
+    return match.end() if match else len(text)
 
 
 def _list_item_lines(entries: Sequence[str], indent: int) -> list[str]:

@@ -51,12 +51,12 @@ class Guesses:
             return None
         is_folder = stat.S_ISDIR(status.st_mode)
         folder = path if is_folder else path.parent
-        place = self._data_folder(folder, path)
-        if place is not None and self.checkout is not None:
+        data_folder = self._data_folder(folder, path)
+        if data_folder is not None and self.checkout is not None:
             return path if folder == self.source else folder
         # Without git, only the files stay: a program may need the folders in there.
-        if place is not None and not is_folder and place not in self.sent_before:
-            return path if place == self.source else place
+        if data_folder is not None and not is_folder and data_folder not in self.sent_before:
+            return path if data_folder == self.source else data_folder
         return path if folders.is_of_database(path, status) else None
 
     def is_deployed_data(self, path: Path, content: bytes) -> bool:

@@ -75,7 +75,7 @@ class Nesting:
 
         Their data is part of that folder, also once no other service mounts them.
         """
-        found = set()
+        subfolders = set()
         for service, mounts in self._sources.mounts.items():
             earlier = self._layout.mounts_of(self._names[service])
             for mount in filter(self._sources.is_local, mounts):
@@ -88,8 +88,8 @@ class Nesting:
                         path
                     )
                     if is_own and is_seen and self._may_have_data(volume, Path(mount["source"])):
-                        found.add(path)
-        return found
+                        subfolders.add(path)
+        return subfolders
 
     def _may_have_data(self, volume: str, outer: Path) -> bool:
         """Whether a subfolder's volume may hold data, and so must stay mounted.
@@ -102,45 +102,47 @@ class Nesting:
 
     def has_outer_writer(self, path: Path) -> bool:
         """Whether a service may write to the path through a folder around it, which then shares it."""
-        writers = (place for place in self._places(path) if not place.mount["read_only"])
-        return any(self._outer_kind(place) is Kind.FOLDER for place in writers) or self.is_in_data(path)
+        writers = (location for location in self._places(path) if not location.mount["read_only"])
+        return any(self._outer_kind(location) is Kind.FOLDER for location in writers) or self.is_in_data(path)
 
     def is_in_data(self, path: Path) -> bool:
         """Whether the path is a subfolder of a data folder that a service writes to, and can be shared."""
         places = self._places_in_data(path)
         # `run --volume` sends what this computer has.
         is_declared = any(not mount.get(LOCAL) for _, mount in self._sources.uses(path))
-        is_written = any(not place.mount["read_only"] for place in places)
+        is_written = any(not location.mount["read_only"] for location in places)
         return is_declared and is_written and not self._steps_to_join(path, places)
 
     def share(self, path: Path) -> None:
         """Gives the path, whose kind is decided, its own mount in the outer folders that must share it."""
-        kind, own = self._sources.kinds[path], self._sources.uses(path)
+        kind, direct_uses = self._sources.kinds[path], self._sources.uses(path)
         places = list(self._places(path))
         if kind is Kind.FILES and path in self._sources.chosen:
-            for place in (place for place in places if self._outer_kind(place) is not Kind.FILES):
-                self._sources.mounts[place.service].append(place.mount)
+            for location in (location for location in places if self._outer_kind(location) is not Kind.FILES):
+                self._sources.mounts[location.service].append(location.mount)
             return
         if self._sources.is_single_file(path):
             # A mount of its own would keep a program from replacing the file in its folder.
             return
-        has_owner = kind is Kind.DATA and any(not mount.get("read_only") for _, mount in own)
+        has_owner = kind is Kind.DATA and any(not mount.get("read_only") for _, mount in direct_uses)
         marks = {SECONDARY: True} if has_owner else {}
         self._share_in_data(path, marks)
         # Nobody has asked for these mounts, whereas a folder that is listed as data is pinned on purpose.
-        is_optional = has_owner or not (own or path in self._sources.chosen)
-        for place in places if kind is not Kind.FILES else ():
+        is_optional = has_owner or not (direct_uses or path in self._sources.chosen)
+        for location in places if kind is not Kind.FILES else ():
             between = (
-                self._sources.kinds.get(parent) for parent in path.parents if place.outer in parent.parents
+                self._sources.kinds.get(parent) for parent in path.parents if location.outer in parent.parents
             )
-            if self._outer_kind(place) is Kind.DATA or (
-                Kind.DATA in between and not self._was_mounted(path, place)
+            if self._outer_kind(location) is Kind.DATA or (
+                Kind.DATA in between and not self._was_mounted(path, location)
             ):
                 continue
-            if is_optional and (remedy := self._how_to_add(path, place, [service for service, _ in own])):
-                self._note_not_shared(path, place, remedy)
+            if is_optional and (
+                remedy := self._how_to_add(path, location, [service for service, _ in direct_uses])
+            ):
+                self._note_not_shared(path, location, remedy)
             else:
-                self._sources.mounts[place.service].append({**place.mount, **marks})
+                self._sources.mounts[location.service].append({**location.mount, **marks})
 
     def _share_in_data(self, path: Path, marks: Mapping[str, Any]) -> None:
         """Mounts the path inside the data folders that contain it, or adds a notice on how to share it.
@@ -148,49 +150,52 @@ class Nesting:
         A new volume hides what the outer one has at that place, so the node must move that into it.
         """
         sources = self._sources
-        places, own = self._places_in_data(path), sources.uses(path)
+        places, direct_uses = self._places_in_data(path), sources.uses(path)
         if sources.kinds[path] is Kind.FILES:
-            is_declared = any(not mount.get(LOCAL) for _, mount in own)
+            is_declared = any(not mount.get(LOCAL) for _, mount in direct_uses)
             steps = self._steps_to_join(path, places) if is_declared else []
-            for place in (place for place in places if steps and not place.mount["read_only"]):
-                self._note_not_shared(path, place, _how_to_share(steps))
+            for location in (location for location in places if steps and not location.mount["read_only"]):
+                self._note_not_shared(path, location, _how_to_share(steps))
             return
-        if not own and sources.volume_name(path) not in self._deployed.volumes:
+        if not direct_uses and sources.volume_name(path) not in self._deployed.volumes:
             return
         written = list(self._declared_places(path))
         steps = self._steps_to_join(path, [*places, *written])
-        for place in places:
-            if steps and not self._was_mounted(path, place):
-                self._note_not_shared(path, place, _how_to_share(steps))
+        for location in places:
+            if steps and not self._was_mounted(path, location):
+                self._note_not_shared(path, location, _how_to_share(steps))
             else:
-                sources.mounts[place.service].append(self._as_inner(path, place, marks))
-        for place in written:
-            mounts = sources.mounts[place.service]
-            if self._was_mounted(path, place) or not steps:
-                mounts[mounts.index(place.mount)] = self._as_inner(path, place, {})
-            elif self._writers(path, [place]):
-                mounts.remove(place.mount)
-                self._note_not_shared(path, place, _how_to_share(steps))
+                sources.mounts[location.service].append(self._as_inner(path, location, marks))
+        for location in written:
+            mounts = sources.mounts[location.service]
+            if self._was_mounted(path, location) or not steps:
+                mounts[mounts.index(location.mount)] = self._as_inner(path, location, {})
+            elif self._writers(path, [location]):
+                mounts.remove(location.mount)
+                self._note_not_shared(path, location, _how_to_share(steps))
 
-    def _as_inner(self, path: Path, place: _Place, marks: Mapping[str, Any]) -> Mount:
+    def _as_inner(self, path: Path, location: _Place, marks: Mapping[str, Any]) -> Mount:
         """Returns the place's mount with `marks` and INNER added.
 
         A mount that was deployed without that label is unchanged: a new label would replace the tasks.
         """
-        name = self._names[place.service]
-        is_deployed = name in self._layout.specs and self._was_mounted(path, place)
-        is_inner = not is_deployed or self._layout.has_label(name, place.mount["target"], INNER_LABEL)
-        return {**place.mount, **marks, INNER: True} if is_inner else place.mount
+        name = self._names[location.service]
+        is_deployed = name in self._layout.specs and self._was_mounted(path, location)
+        is_inner = not is_deployed or self._layout.has_label(name, location.mount["target"], INNER_LABEL)
+        return {**location.mount, **marks, INNER: True} if is_inner else location.mount
 
     def _steps_to_join(self, path: Path, places: Sequence[_Place]) -> list[str]:
         """Returns what the user must do before the data folders of these places can share the path."""
-        lacking = [place for place in places if not self._was_mounted(path, place)]
+        lacking = [location for location in places if not self._was_mounted(path, location)]
         if not lacking:
             return []
-        outer = {self._sources.volume_name(place.outer) for place in lacking}
+        outer = {self._sources.volume_name(location.outer) for location in lacking}
         older = sorted({*map(self._layout.older_node, outer)} - {""})
         steps = [f"run this version of Swarmlet as root on {node}" for node in older]
-        services = [*(place.service for place in places), *(name for name, _ in self._sources.uses(path))]
+        services = [
+            *(location.service for location in places),
+            *(name for name, _ in self._sources.uses(path)),
+        ]
         steps += self._moves(path, services, first=min(outer))
         if writers := self._writers(path, lacking):
             keys = sorted(key for key, name in self._names.items() if name in writers)
@@ -213,67 +218,68 @@ class Nesting:
         node = homes.get(first) or next(iter(Counter(sorted(homes.values())).most_common(1)), ("",))[0]
         return [f'run "swarmlet volume move {name} {node}"' for name in sorted(homes) if homes[name] != node]
 
-    def _how_to_add(self, path: Path, place: _Place, owners: Sequence[str]) -> str:
+    def _how_to_add(self, path: Path, location: _Place, owners: Sequence[str]) -> str:
         """Returns advice if mounting the path could change where the service runs; "" if it is safe."""
-        if self._was_mounted(path, place):
+        if self._was_mounted(path, location):
             return ""
-        service, volume = self._services[place.service], self._sources.volume_name(path)
-        target = place.mount["target"]
+        service, volume = self._services[location.service], self._sources.volume_name(path)
+        target = location.mount["target"]
         cover = f'"tmpfs: [{target}]"'
         if not is_pinned(service):
             return (
-                f"The folder is on one node, and {place.service} may run on any. If it needs the folder, it "
+                f"The folder is on one node, and {location.service} may run on any. "
+                "If it needs the folder, it "
                 f"must be neither global nor have pin_volumes: false. If not, give it {cover}"
             )
-        moves = self._moves(path, [place.service, *owners], first=volume)
-        is_late = self._names[place.service] in self._layout.specs and volume in self._deployed.volumes
+        moves = self._moves(path, [location.service, *owners], first=volume)
+        is_late = self._names[location.service] in self._layout.specs and volume in self._deployed.volumes
         constraints = {
             constraint for key in owners for constraint in _placement_constraints(self._services[key])
         }
         if not (moves or is_late or _placement_constraints(service) - constraints):
             return ""
-        text = f"{shown(self._sources.relative(path))}:{target}{':ro' if place.mount['read_only'] else ''}"
-        steps = [*moves, f"add {json.dumps(text, ensure_ascii=False)} to the volumes of {place.service}"]
+        text = f"{shown(self._sources.relative(path))}:{target}{':ro' if location.mount['read_only'] else ''}"
+        steps = [*moves, f"add {json.dumps(text, ensure_ascii=False)} to the volumes of {location.service}"]
         return (
             f"To share it, {', then '.join(steps)}. That service then runs on the folder's node. If it does "
             f"not need the folder, give it {cover}"
         )
 
-    def _note_not_shared(self, path: Path, place: _Place, remedy: str) -> None:
+    def _note_not_shared(self, path: Path, location: _Place, remedy: str) -> None:
         """Adds a notice, for each service involved, that the path is not shared at that place."""
         text = (
-            f"{shown(self._sources.relative(path))} is NOT shared with {place.service}, which has another "
-            f"folder at {place.mount['target']}"
+            f"{shown(self._sources.relative(path))} is NOT shared with {location.service}, which has another "
+            f"folder at {location.mount['target']}"
         )
-        for service in (place.service, *(name for name, _ in self._sources.uses(path))):
+        for service in (location.service, *(name for name, _ in self._sources.uses(path))):
             self.notices.setdefault(service, []).append(Notice(text, remedy))
 
-    def _was_mounted(self, path: Path, place: _Place) -> bool:
+    def _was_mounted(self, path: Path, location: _Place) -> bool:
         """Whether the last deployment mounted the path's volume at that place."""
-        mounts = self._layout.mounts_of(self._names[place.service])
-        return mounts.get(place.mount["target"]) == self._sources.volume_name(path)
+        mounts = self._layout.mounts_of(self._names[location.service])
+        return mounts.get(location.mount["target"]) == self._sources.volume_name(path)
 
-    def _outer_kind(self, place: _Place) -> Kind:
-        return self._sources.kinds[place.outer]
+    def _outer_kind(self, location: _Place) -> Kind:
+        return self._sources.kinds[location.outer]
 
     def _places_in_data(self, path: Path) -> list[_Place]:
         """Returns the places where services see the subfolder through an outer data folder."""
         places = () if self._sources.is_single_file(path) else self._places(path)
-        return [place for place in places if self._outer_kind(place) is Kind.DATA]
+        return [location for location in places if self._outer_kind(location) is Kind.DATA]
 
     def _places(self, path: Path) -> Iterator[_Place]:
         """Yields the places where services see the path through an outer folder, unless a mount hides it."""
-        for place, covered in self._all_places(path):
+        for location, covered in self._all_places(path):
             if covered.isdisjoint({path, *path.parents}):
-                yield place
+                yield location
 
     def _declared_places(self, path: Path) -> Iterator[_Place]:
         """Yields the places in data folders where the Compose file explicitly mounts the path."""
-        for place, covered in self._all_places(path):
+        for location, covered in self._all_places(path):
             for service, mount in self._sources.uses(path):
-                is_there = (service, mount.get("target")) == (place.service, place.mount["target"])
-                if is_there and self._outer_kind(place) is Kind.DATA and covered.isdisjoint(path.parents):
-                    yield place._replace(mount=mount)
+                is_there = (service, mount.get("target")) == (location.service, location.mount["target"])
+                if is_there and self._outer_kind(location) is Kind.DATA and covered.isdisjoint(path.parents):
+                    yield location._replace(mount=mount)
 
     def _all_places(self, path: Path) -> Iterator[tuple[_Place, set[Path]]]:
         """Yields the path's place in each mount of an outer folder, with the paths that other mounts hide."""

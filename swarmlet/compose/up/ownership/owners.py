@@ -64,8 +64,8 @@ class Owners:
     def has_own_pattern(self, source: Path, owner: Owner) -> bool:
         """Whether a pattern of that owner lies in the mounted folder, and in no mount inside it."""
         inner = {path for path in (*self._mounted, *self.chosen) if source in path.parents}
-        own = (pattern for pattern in self._patterns(source) if inner.isdisjoint(pattern.parents))
-        return any(self._entries[pattern] is owner for pattern in own)
+        patterns = (pattern for pattern in self._patterns(source) if inner.isdisjoint(pattern.parents))
+        return any(self._entries[pattern] is owner for pattern in patterns)
 
     def _patterns(self, source: Path) -> Iterator[Path]:
         """Yields the wildcard entries that apply to the source. `./*` does not apply to a mount of `./db`."""
@@ -86,8 +86,8 @@ class Owners:
         if not is_pattern:
             self.chosen[path] = Kind(owner.value)
             if owner is Owner.SERVER and _is_file(path):
-                advice = "" if path in self._mounted else f". To keep it from being sent, add a {WILDCARD}"
-                return f"is a file: only a folder can be a volume{advice}"
+                hint = "" if path in self._mounted else f". To keep it from being sent, add a {WILDCARD}"
+                return f"is a file: only a folder can be a volume{hint}"
         return ""
 
 
@@ -129,8 +129,8 @@ def _read_lists(application: Application) -> Iterator[tuple[tuple[str, ...], Own
     services = application.all_services
     lists: dict[tuple[str, ...], Any] = {(): project.section(EXTENSION)}
     lists |= {("services", name): service.get(EXTENSION, {}) for name, service in services.items()}
-    for place, extension in lists.items():
+    for key_path, extension in lists.items():
         for owner in Owner:
             for text in extension.get(owner.value, ()):
                 path = Path(absolute(origin.directory, home + text[1:] if text.startswith("~") else text))
-                yield (*place, EXTENSION, owner.value), owner, text, path
+                yield (*key_path, EXTENSION, owner.value), owner, text, path

@@ -49,14 +49,14 @@ class Entry(NamedTuple):
 
 def propose(sources: Sources, all_changes: Iterable[FileChanges]) -> list[Entry]:
     """Returns the proposed `files` and `data` entries for the mounts with these changes, sorted."""
-    found: dict[str, Entry] = {}
+    entries_by_pattern: dict[str, Entry] = {}
     for changes in all_changes:
         is_volume = sources.kinds[changes.source] is Kind.DATA
         for entry in _for_volume(sources, changes) if is_volume else _for_folder(sources, changes):
             # One service may only read a folder to which another writes.
-            if entry.pattern not in found or entry.owner is Owner.SERVER:
-                found[entry.pattern] = entry
-    return [found[pattern] for pattern in sorted(found)]
+            if entry.pattern not in entries_by_pattern or entry.owner is Owner.SERVER:
+                entries_by_pattern[entry.pattern] = entry
+    return [entries_by_pattern[pattern] for pattern in sorted(entries_by_pattern)]
 
 
 def as_lists(entries: Iterable[Entry]) -> dict[str, list[str]]:

@@ -31,9 +31,14 @@ class Sources:
         self._application = application
         self.directory = application.origin.directory
         self._deployed = deployed
-        self.mounts = {name: list(listed) for name, listed in mounts.items()}
+        self.mounts = {name: list(service_mounts) for name, service_mounts in mounts.items()}
         """The mounts of every service, including those added for shared subfolders."""
-        paths = {Path(m["source"]) for listed in self.mounts.values() for m in listed if self.is_local(m)}
+        paths = {
+            Path(m["source"])
+            for service_mounts in self.mounts.values()
+            for m in service_mounts
+            if self.is_local(m)
+        }
         self.owners = Owners(application, paths)
         self.chosen = self.owners.chosen
         self.git_failures: dict[Path, str] = {}
@@ -66,7 +71,7 @@ class Sources:
 
     def uses(self, path: Path) -> list[tuple[str, Mount]]:
         """The mounts of the path, each with its service."""
-        every = ((name, mount) for name, listed in self.mounts.items() for mount in listed)
+        every = ((name, mount) for name, service_mounts in self.mounts.items() for mount in service_mounts)
         return [
             (name, mount) for name, mount in every if self.is_local(mount) and Path(mount["source"]) == path
         ]
@@ -147,9 +152,9 @@ class Sources:
 
     def _decide(self, path: Path) -> None:
         """Sets the path's kind, and gives it its own mount in the outer folders that must share it."""
-        own = [mount for _, mount in self.uses(path)]
+        path_mounts = [mount for _, mount in self.uses(path)]
         has_writer = self.nesting.has_outer_writer(path)
-        kind = self.chosen.get(path) or self._infer_kind(path, own, has_writer=has_writer)
+        kind = self.chosen.get(path) or self._infer_kind(path, path_mounts, has_writer=has_writer)
         if kind is Kind.DATA and path not in self.chosen and self._has_project_files(path):
             # It stays the same volume, with all that tasks have written.
             kind = Kind.FILES if self._deployed.obstacle else Kind.FOLDER

@@ -131,7 +131,7 @@ def untracked_sources(
     archives = find_deployed(services, configs, (), (), 0, read_config).archives
     containers = (service.spec.task_template.container_spec for service in services)
     used = {reference.config_name for container in containers for reference in container.configs}
-    found = {}
+    parts_by_source = {}
     for source, stored in _by_source(configs).items():
         # An earlier archive of another size has other names, and would bring back what was removed since.
         parts = [part for part in stored if part.spec.name in used] or stored
@@ -139,8 +139,8 @@ def untracked_sources(
         members = merged(filter(None, (read_archive(data, Path()) for data in packed))).values()
         is_dated = any(map(_modified_ns, parts)) or any(member.modified_ns for member in members)
         if is_dated or any(member.git == UNTRACKED for member in members):
-            found[source] = parts
-    return found
+            parts_by_source[source] = parts
+    return parts_by_source
 
 
 def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
@@ -171,22 +171,22 @@ def _sorted_by_part(parts: _Parts) -> _Parts:
 
 def _by_source(configs: Sequence[pb.Config]) -> dict[str, list[pb.Config]]:
     """Groups the configs of mounts by SOURCE_LABEL, in the order of their parts."""
-    found: dict[str, list[pb.Config]] = {}
+    configs_by_source: dict[str, list[pb.Config]] = {}
     # The number of a part is in its name.
     for config in sorted(configs, key=lambda config: (len(config.spec.name), config.spec.name)):
         if SOURCE_LABEL in config.spec.labels:
-            found.setdefault(config.spec.labels[SOURCE_LABEL], []).append(config)
-    return found
+            configs_by_source.setdefault(config.spec.labels[SOURCE_LABEL], []).append(config)
+    return configs_by_source
 
 
 def _names_by_archive(parts: Sequence[pb.Config]) -> list[list[str]]:
     """Groups the names of a source's configs. It has an archive for each set of mounts inside it."""
-    found: dict[tuple[str, ...], list[str]] = {}
+    names_by_archive: dict[tuple[str, ...], list[str]] = {}
     for name in (part.spec.name for part in parts):
         # A name that was shortened may not tell its archive.
         match = re.match(r"(.*)\.tgz\.\d+of(\d+)", name)
-        found.setdefault(match.groups() if match else (), []).append(name)
-    return list(found.values())
+        names_by_archive.setdefault(match.groups() if match else (), []).append(name)
+    return list(names_by_archive.values())
 
 
 def _single_file(ids: Sequence[str], read_config: Callable[[str], bytes]) -> bytes | None:

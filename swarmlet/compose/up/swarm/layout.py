@@ -43,7 +43,7 @@ class Layout:
 
     def writers_at(self, volume: str, relative: PurePosixPath) -> list[str]:
         """Returns the services that are not stopped, and may write to that subfolder of the volume."""
-        found = []
+        writers = []
         for name, spec in self.specs.items():
             if spec.mode.HasField("replicated") and not spec.mode.replicated.replicas:
                 continue
@@ -51,16 +51,18 @@ class Layout:
             mounts = (m for m in self._container(name).mounts if m.source == volume and not m.read_only)
             steps = (relative, *relative.parents[:-1])
             if any(targets.isdisjoint(mount.target / step for step in steps) for mount in mounts):
-                found.append(name)
-        return found
+                writers.append(name)
+        return writers
 
     def homes(self, names: Iterable[str]) -> dict[str, str]:
         """Returns the node of each of these named volumes that is pinned as a whole."""
-        wanted = {name for name in names if not is_path(name)}
+        volume_names = {name for name in names if not is_path(name)}
         claimed = (
             volume for volume in self.volumes if volume.HasField("claim") and not volume.HasField("unnamed")
         )
-        return {v.name: v.hostname for v in claimed if v.name in wanted and v.claim.spec.replica == SHARED}
+        return {
+            v.name: v.hostname for v in claimed if v.name in volume_names and v.claim.spec.replica == SHARED
+        }
 
     def older_node(self, volume: str) -> str:
         """Returns a node that has or may get the volume, but cannot prepare data folders itself; else ""."""

@@ -21,10 +21,12 @@ def stray_link(
     """
     source = entries[0][0]
     places = [(mount.get("target", ""), mounts[service]) for service, mount in uses]
-    for link in (path for path, found in entries[1:] if stat.S_ISLNK(found.st_mode)):
+    for link in (path for path, file_status in entries[1:] if stat.S_ISLNK(file_status.st_mode)):
         name, target = link.relative_to(source), link.readlink()
         leaves = target.is_absolute() or posixpath.normpath(name.parent / target).split("/")[0] == ".."
-        if leaves and not any(_is_mounted(Path(root, name.parent, target), own) for root, own in places):
+        if leaves and not any(
+            _is_mounted(Path(root, name.parent, target), root_mounts) for root, root_mounts in places
+        ):
             return f"{name} -> {target}"
     return ""
 

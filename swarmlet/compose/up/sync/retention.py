@@ -103,8 +103,11 @@ class Retention:
         A checkout without any file for a pattern, such as a fresh clone, has not deleted those files.
         """
         files = (path for path, member in members.items() if not member.is_folder and member.git != TRACKED)
-        own = (path for path in files if path.name not in PLACEHOLDERS)
-        return {*self.sources.chosen, *(self.sources.owners.entry_for(self.source, path) for path in own)}
+        real_files = (path for path in files if path.name not in PLACEHOLDERS)
+        return {
+            *self.sources.chosen,
+            *(self.sources.owners.entry_for(self.source, path) for path in real_files),
+        }
 
     def _is_obsolete(self, path: Path) -> bool:
         """Whether the deployed file is dropped silently: a mount covers it, or it is scratch or secret."""

@@ -26,12 +26,12 @@ def stale_file_notices(
         for copy in node.description.volumes.folders:
             if copy.name not in users.keys() - superseded:
                 continue
-            place = f"in volume {copy.name} on {node.description.hostname}"
+            location = f"in volume {copy.name} on {node.description.hostname}"
             for reason, remedy in _reasons(copy, *users[copy.name], databases.get(copy.name, frozenset())):
-                yield Notice(f"NOT updated {place}, {reason}", remedy)
+                yield Notice(f"NOT updated {location}, {reason}", remedy)
             if copy.kept:
                 yield Notice(
-                    f"NOT removed {place}, although this checkout lacks them, because git is not known to "
+                    f"NOT removed {location}, although this checkout lacks them, because git is not known to "
                     f"have tracked them: {listed(copy.kept, copy.kept_count)}",
                     "They now count as a task's files: remove in a task those that are no data",
                 )
@@ -46,16 +46,16 @@ def _reasons(
     act = "remove the file in a task"
     if mount.target in saved_files(spec.task_template.container_spec):
         act = f"empty the file (\"swarmlet service exec {spec.name} sh -c ': >{mount.target}'\")"
-    advice = f'For the project\'s version, {act}, and run "swarmlet service restart {spec.name}"'
-    advice += '. That discards what was saved. To keep both changes, merge them and use "swarmlet compose cp"'
+    hint = f'For the project\'s version, {act}, and run "swarmlet service restart {spec.name}"'
+    hint += '. That discards what was saved. To keep both changes, merge them and use "swarmlet compose cp"'
     others = [path for path in copy.conflicts if path not in databases]
     if changed := [path for path in others if path not in copy.unrecorded]:
-        yield f"because a task has written there too: {', '.join(changed)}", advice
+        yield f"because a task has written there too: {', '.join(changed)}", hint
     if unrecorded := [path for path in others if path in copy.unrecorded]:
         yield (
             "because it has other versions that it does not know as the project's (they were imported, a "
             f"task made them, or .swarmlet-files was removed): {', '.join(unrecorded)}",
-            advice,
+            hint,
         )
     if copy.conflict_count > len(copy.conflicts):
         yield f"and named once those are settled: {copy.conflict_count - len(copy.conflicts)} more", ""
