@@ -65,9 +65,11 @@ class Core(DuringSync, FollowerRole):
             return
         kind = message.WhichOneof("message")
         if kind != "removed" and self._is_stale_generation(sender, message.generation):
-            # Followers answer too: the old group may know no other manager of the new one.
-            self._note_contact(sender, message.sender_address)
-            self._send(sender, removed=pb.Removed())
+            # The old group's leader may know only followers of the new one. Any other sender may be a
+            # learner, which only the leader knows.
+            if self.leads or kind in ("append_entries", "snapshot_chunk"):
+                self._note_contact(sender, message.sender_address)
+                self._send(sender, removed=pb.Removed())
             return
         if kind == "request_vote":
             self._on_request_vote(sender, message.term, message.sender_address, message.request_vote)

@@ -236,10 +236,10 @@ OF_THE_OLD_GROUP = [
 
 
 @pytest.mark.parametrize("content", OF_THE_OLD_GROUP)
-def test_only_the_leader_answers_a_manager_of_an_older_generation(content):
+def test_the_leader_answers_any_manager_of_an_older_generation_and_a_follower_only_its_leader(content):
     follower, leader = DrivenCore(generation=1).follow(), DrivenCore(generation=1).lead()
 
-    assert follower.hear("zoe", 900, **content) == []
+    assert len(follower.hear("zoe", 900, **content)) == ("append_entries" in content)
     assert leader.answer("zoe", 900, sender_address="zoe:1", **content).HasField("removed")
     assert (follower.term, leader.term, leader.peers["zoe"]) == (703, 704, "zoe:1")
 
