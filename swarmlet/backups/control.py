@@ -103,7 +103,7 @@ def _requested_job_keys(view: Tables, request: pb.StartBackupRequest) -> list[st
     for service in services:
         if not service.spec.HasField("backup"):
             name = service.spec.name
-            if unsaved_paths(service.spec) and not local_mounts(service.spec.task_template):
+            if unsaved_paths(service) and not local_mounts(service.spec.task_template):
                 raise FailedPrecondition(f"service {name} has no backups. {PATH_ADVICE}")
             raise FailedPrecondition(
                 f'service {name} has no backups: add them with "swarmlet service update --backup-cron '

@@ -17,7 +17,7 @@ from swarmlet.backups.databases.dump_formats import is_plain_sql
 from swarmlet.backups.repository import Restic
 from swarmlet.backups.restic.layout import DUMP, format_time, volume_path
 from swarmlet.backups.restore.dump_sources import SavedDump, read_head
-from swarmlet.backups.snapshots import choose_source, current_dump, saved_as_files, snapshots_of
+from swarmlet.backups.snapshots import choose_source, current_dump, other_origin, saved_as_files, snapshots_of
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.store.tables import Tables
 
@@ -38,6 +38,8 @@ async def export_backup(
     snapshot = _choose_snapshot(view, await restic.snapshots("--host", require_cluster(view).id), request)
     if snapshot.kind == DUMP:
         yield pb.VolumeAnswer(warning=" ".join(_dump_warning(snapshot)))
+    for warning in other_origin(snapshot, request.origin):
+        yield pb.VolumeAnswer(warning=warning)
     chunks = (
         _stream_dump(restic, snapshot)
         if snapshot.kind == DUMP

@@ -15,9 +15,9 @@ from swarmlet.backups.databases.data_files import directory_in
 from swarmlet.backups.databases.databases import can_load, dump_command
 from swarmlet.backups.restic.layout import DUMP, VOLUME, format_time, newest
 from swarmlet.control.resources.volumes import key_of
-from swarmlet.rules.data.backup_coverage import makes_dump, mounted_volumes, saved_volumes
-from swarmlet.rules.data.project_files import is_folder
-from swarmlet.rules.data.volumes import LOST, SHARED, VolumeKey, local_mounts, volume_argument, volume_keys
+from swarmlet.rules.data.backup_coverage import mounted_volumes, saved_volumes
+from swarmlet.rules.data.service_data import makes_dump, replica_task, service_data
+from swarmlet.rules.data.volumes import LOST, SHARED, VolumeKey, volume_argument
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of
 
@@ -162,6 +162,15 @@ def other_backups(
                 )
 
 
+def other_origin(snapshot: pb.BackupSnapshot, origin: str) -> list[str]:
+    """Returns a warning if the snapshot is a dump that was not, or may not have been, made on `origin`."""
+    if snapshot.kind != DUMP or origin in ("", snapshot.dumped_on):
+        return []
+    if snapshot.dumped_on:
+        return [f"the dump has the data of {snapshot.dumped_on}, not of {origin}"]
+    return [f"a dump has the data of its service's first task, which may not have run on {origin}"]
+
+
 def _files_of(key: VolumeKey, snapshots: Sequence[pb.BackupSnapshot]) -> list[pb.BackupSnapshot]:
     return [s for s in snapshots if s.kind == VOLUME and VolumeKey(s.volume, s.replica or SHARED) == key]
 
@@ -206,14 +215,8 @@ def written_keys(view: Tables, service: pb.Service) -> list[VolumeKey]:
 
 
 def _written_in_slot(service: pb.Service, slot: int) -> list[VolumeKey]:
-    template = service.spec.task_template
-    task = pb.Task(
-        slot=slot, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
-    )
-    task.spec.container_spec.mounts.extend(
-        mount for mount in local_mounts(template) if not (mount.read_only or is_folder(mount))
-    )
-    return volume_keys(task, template.placement)
+    items = service_data(service, [replica_task(service, slot)])
+    return list(dict.fromkeys(item.key for item in items if item.takes_dump))
 
 
 def writers_of(view: Tables, key: VolumeKey) -> list[pb.Service]:

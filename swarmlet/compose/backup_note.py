@@ -7,7 +7,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.rules.data.backup_coverage import needs_backup
+from swarmlet.rules.data.service_data import needs_backup
 
 
 def backup_note(services: Mapping[str, Any], name: str, mount: Mapping[str, Any]) -> str:

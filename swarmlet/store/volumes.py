@@ -16,6 +16,7 @@ from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.rules.data.project_files import folder_names, is_folder
+from swarmlet.rules.data.service_data import anonymous_data, makes_dump
 from swarmlet.rules.data.storage import Storage, name_for, path_names, storages, unnamed_storages
 from swarmlet.rules.data.volumes import (
     VolumeKey,
@@ -196,7 +197,13 @@ def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: s
         return f'{copy} {target}, and run "swarmlet volume claim --force {argument} {target}"'
     if is_up:
         return f'"swarmlet volume move {argument} {target}" takes it there'
-    if not (view.cluster() or pb.Cluster()).spec.backup.repository:
+    has_backup = bool((view.cluster() or pb.Cluster()).spec.backup.repository)
+    owner = (claim_of(view, VolumeKey(claim.name)) or pb.VolumeClaim()).owner
+    if has_backup and (service := view.services.by_name(owner.service)) is not None:
+        if makes_dump(service.spec.backup):
+            return f'no dump restores it, and "swarmlet volume release {argument}" starts without it'
+        has_backup = anonymous_data(service, claim.name, owner).is_saved
+    if not has_backup:
         return f'there is no backup: start its node, and run "swarmlet volume move {argument} {target}"'
     if target == "NODE":
         return f'"swarmlet volume restore {argument}" restores its backup on another node'

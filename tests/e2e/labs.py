@@ -161,9 +161,10 @@ class Commands:
 
     def create(self, name: str, *words: str, replicas: int = 1) -> None:
         """Creates a service with no restart delay, and a short update monitor and grace period."""
+        count = () if "--mode=global" in words else ("--replicas", str(replicas))
         self.swarmlet(
             # The images of tests are in no registry.
-            *("service", "create", "--no-resolve-image", "--name", name, "--replicas", str(replicas)),
+            *("service", "create", "--no-resolve-image", "--name", name, *count),
             *("--restart-delay", "0s", "--update-monitor", "500ms", "--stop-grace-period", "1s"),
             *(words or SLEEPER),
         )

@@ -403,6 +403,8 @@ def _loading_task(
     """
     task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, now)
     task.node_id = node_id
+    # The plan has chosen the node. A constraint may be what keeps the service off it during the restore.
+    del task.spec.placement.constraints[:]
     # The replica may have the node's only GPU.
     task.spec.resources.ClearField("reservations")
     task.spec.placement.pin_volumes = False

@@ -11,7 +11,14 @@ from swarmlet.api.features import BOUND_VOLUMES_LEVEL
 from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
 from swarmlet.backups.databases.databases import DATABASES, can_load
 from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES, format_time, newest
-from swarmlet.backups.snapshots import is_dump_of, keys_in_dump, other_backups, writers_of, written_keys
+from swarmlet.backups.snapshots import (
+    is_dump_of,
+    keys_in_dump,
+    other_backups,
+    other_origin,
+    writers_of,
+    written_keys,
+)
 from swarmlet.control.operations.volume_calls import node_with
 from swarmlet.control.operations.volume_companions import with_companions
 from swarmlet.control.operations.volume_moves import (
@@ -75,7 +82,7 @@ class RestorePlan:
     @property
     def filled_names(self) -> list[str]:
         """The names of the scratch volumes that the restore fills."""
-        return [self.filled(key) for key in self.keys]
+        return [] if self.kept_name else [self.filled(key) for key in self.keys]
 
     def filled(self, key: VolumeKey) -> str:
         """Returns the name of the new volume for `key`."""
@@ -115,18 +122,15 @@ def plan_restore(
         keys = _filled_together(view, service, key, snapshots)
     # A restore claims the volume, so that its tasks go to the restored data. But where each node has data of
     # its own, a claim would supersede that of all the others.
-    is_per_node = bool(snapshot.node or origin) or _is_global(service)
+    is_per_node = bool(snapshot.node or snapshot.dumped_on or origin) or _has_copies(
+        view, service, key, snapshot
+    )
     is_claimed = claim_of(view, key) is not None or not is_per_node
     _check_node_is_known(key, node, is_claimed=is_claimed)
     policy = (service or pb.Service()).spec.backup
     node = node or _choose_node(view, keys)
     warnings = list(other_backups(view, snapshot, keys, snapshots))
-    if snapshot.dumped_on:
-        warnings += _dump_of_another_node(snapshot, key, view.hostname(node.id), origin, snapshots)
-    elif origin and snapshot.kind == DUMP:
-        warnings.append(
-            f"a dump has the data of its service's first task, which may not have run on {origin}"
-        )
+    warnings += _dump_of_another_node(snapshot, key, view.hostname(node.id), origin, snapshots)
     return RestorePlan(snapshot, node, keys, service, is_claimed, policy, originals=keys, warnings=warnings)
 
 
@@ -139,7 +143,9 @@ def plan_load(
     writers = writers_of(view, key)
     if snapshot.id:
         _check_not_original(view, key, snapshot, source_service)
-    is_claimed = claim_of(view, key) is not None or not any(map(_is_global, writers))
+    is_claimed = claim_of(view, key) is not None or not any(
+        _has_copies(view, writer, key, snapshot) for writer in writers
+    )
     _check_node_is_known(key, node, is_claimed=is_claimed)
     if snapshot.kind != DUMP:
         if request.database or request.restore_command:
@@ -337,6 +343,19 @@ def _is_global(service: pb.Service | None) -> bool:
     return service is not None and service.spec.mode.HasField("global")
 
 
+def _has_copies(
+    view: Tables, service: pb.Service | None, key: VolumeKey, snapshot: pb.BackupSnapshot
+) -> bool:
+    """Whether the service's tasks have to keep a copy of the volume each, and must not be gathered on one.
+
+    Replicas can share restored files, but the servers that a dump is for cannot share their directory.
+    """
+    if service is None or snapshot.kind != DUMP or _is_global(service):
+        return _is_global(service)
+    replicas = (task for task in users_of(view, key) if task.service_id == service.id and not task.one_off)
+    return len({task.node_id for task in replicas if is_desired(task) and task.node_id}) > 1
+
+
 def _check_node_is_known(key: VolumeKey, node: pb.Node | None, *, is_claimed: bool) -> None:
     """Raises InvalidArgument if the volume exists per node and the user has chosen no node."""
     if node is None and not is_claimed:
@@ -418,13 +437,12 @@ def _dump_of_another_node(
 
     The newest dump is right for every member of a cluster, so the node's own older one is only offered.
     """
-    origin = origin or hostname
-    if dump.dumped_on == origin:
-        return []
-    warning = f"the dump has the data of {dump.dumped_on}, not of {origin}"
-    if own := newest((s for s in snapshots if (s.volume, s.dumped_on) == (dump.volume, origin)), None):
-        flags = f"--node {hostname} --at {format_time(own)}"
-        warning += (
+    origin = origin or (hostname if dump.dumped_on else "")
+    warnings = other_origin(dump, origin)
+    origin_dump = newest((s for s in snapshots if (s.volume, s.dumped_on) == (dump.volume, origin)), None)
+    if warnings and dump.dumped_on and origin_dump is not None:
+        flags = f"--node {hostname} --at {format_time(origin_dump)}"
+        warnings[0] += (
             f'. For the last dump of {origin}: "swarmlet volume restore {flags} {volume_argument(key)}"'
         )
-    return [warning]
+    return warnings

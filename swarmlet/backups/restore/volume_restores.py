@@ -18,7 +18,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.api.ids import new_id
-from swarmlet.api.taskstate import is_desired, is_occupying, is_running
+from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired, is_occupying, is_running
 from swarmlet.backups.databases.data_files import directory_in, families_with, file_patterns
 from swarmlet.backups.databases.databases import DATABASES, can_load
 from swarmlet.backups.jobs import REHEARSAL
@@ -37,7 +37,7 @@ from swarmlet.backups.restore.restore_plans import (
 )
 from swarmlet.backups.restore.scratch_volumes import ScratchVolumes
 from swarmlet.backups.restore.task_commands import until_database_answers
-from swarmlet.backups.snapshots import choose_snapshot, choose_source, writers_of
+from swarmlet.backups.snapshots import choose_snapshot, choose_source, other_origin, writers_of
 from swarmlet.backups.state import editing_status
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.runs import Runs
@@ -94,15 +94,16 @@ class Restores:
         is_import = request.kept_name == import_name(request.name)
         key = (claim_key if is_import else key_of)(request.name, request.replica)
         if request.kept_name:
-            yield await self._undo_restore(plan_return(view, key, request, own_id))
-            return
-        node = find_node(view, request.node, own_id=own_id) if request.node else None
-        snapshots = await self._snapshots()
-        snapshot = choose_snapshot(view, key, snapshots, request, node)
-        plan = plan_restore(view, key, snapshot, node, request.origin, snapshots)
+            plan = plan_return(view, key, request, own_id)
+        else:
+            node = find_node(view, request.node, own_id=own_id) if request.node else None
+            snapshots = await self._snapshots()
+            snapshot = choose_snapshot(view, key, snapshots, request, node)
+            plan = plan_restore(view, key, snapshot, node, request.origin, snapshots)
         async with aclosing(self._execute_plan(plan)) as responses:
             async for response in responses:
-                yield response
+                if response.is_done or not plan.kept_name:
+                    yield response
 
     async def load(
         self, requests: AsyncIterator[pb.LoadVolumeRequest], *, own_id: str
@@ -117,7 +118,9 @@ class Restores:
         else:
             snapshot = pb.BackupSnapshot(kind=DUMP, size_bytes=first.size_bytes)
             upload = UploadedDump(requests)
-        async with aclosing(self._execute_plan(plan_load(view, first, snapshot, node), upload)) as responses:
+        plan = plan_load(view, first, snapshot, node)
+        plan.warnings += other_origin(snapshot, first.backup.origin)
+        async with aclosing(self._execute_plan(plan, upload)) as responses:
             async for response in responses:
                 yield response
 
@@ -166,7 +169,7 @@ class Restores:
     async def _execute_plan(
         self, plan: RestorePlan, upload: DumpSource | None = None
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
-        """Runs a restore. Yields the plan once it is checked, and the result once the data is in place.
+        """Runs any restore. Yields the plan once it is checked, and the result once the data is in place.
 
         Until `_put_in_place`, only scratch volumes are written. So a backup that is damaged, a dump that does
         not load, or a client that leaves costs no present data, and the service keeps running meanwhile.
@@ -175,7 +178,7 @@ class Restores:
         if busy := names & self._filling:
             raise FailedPrecondition(f"volume {min(busy)} is being restored already")
         response = pb.RestoreVolumeResponse(
-            snapshot=plan.snapshot,
+            snapshot=None if plan.kept_name else plan.snapshot,
             hostname=self.store.view.hostname(plan.node.id),
             volumes=sorted(names),
             move_id=new_id(self.rng) if plan.is_claimed else "",
@@ -189,8 +192,9 @@ class Restores:
                 yield response
                 result = deepcopy(response)
                 result.warnings.extend(plan.warnings)
-                result.warnings.extend((await self._fill(plan, upload, unnamed)).warnings)
-                await self.scratch.until_unused(plan.filled_names)
+                if not plan.kept_name:
+                    result.warnings.extend((await self._fill(plan, upload, unnamed)).warnings)
+                    await self.scratch.until_unused(plan.filled_names)
                 result.MergeFrom(await self._put_in_place(plan, response.move_id))
             finally:
                 self._filling -= names
@@ -199,24 +203,6 @@ class Restores:
         await self._await_database(plan, result)
         yield result
 
-    async def _undo_restore(self, plan: RestorePlan) -> pb.RestoreVolumeResponse:
-        """Gives a volume the data that an earlier restore has kept. If that fails, the data stays there."""
-        view = self.store.view
-        (key,) = plan.keys
-        if not plan.is_claimed:
-            _check_unused(view, key, plan.node)
-        if not (await self._inspect(plan.node.id, plan.kept_name)).exists:
-            raise NotFound(f"node {view.hostname(plan.node.id)} has no volume {plan.kept_name}")
-        result = await self._put_in_place(plan, new_id(self.rng))
-        # It is not needed any more. After a move, the mover may have been first.
-        with suppress(SwarmletError):
-            removal = pb.VolumeCall(name=plan.kept_name, remove=True)
-            await complete_call(view, self.agents, plan.node.id, removal)
-        result.hostname = view.hostname(plan.node.id)
-        result.volumes[:] = [key.name]
-        await self._await_database(plan, result)
-        return result
-
     async def _put_in_place(self, plan: RestorePlan, move_id: str) -> pb.RestoreVolumeResponse:
         """Gives the volumes their new data. The former data is never deleted: it is kept as superseded."""
         users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
@@ -224,6 +210,11 @@ class Restores:
             kept = await self._replace(plan, move_id)
         else:
             kept = await self._install(plan)
+        if plan.kept_name:
+            # It is not needed any more. After a move, the mover may have been first.
+            with suppress(SwarmletError):
+                removal = pb.VolumeCall(name=plan.kept_name, remove=True)
+                await complete_call(self.store.view, self.agents, plan.node.id, removal)
         service_ids, warnings = starting_services(self.store.view, users, plan.node.id)
         return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids, warnings=warnings)
 
@@ -248,13 +239,20 @@ class Restores:
         view = self.store.view
         for key in plan.keys:
             if plan.is_claimed:
-                # The move will stop the volume's tasks.
                 check_replacement(view, key, plan.node)
+                # One-off tasks and those that are stopping may have ended once the new volume is filled.
+                users = _unstopped_users(view, plan, key)
+                _refuse_users(view, key, [task for task in users if is_desired(task) and not task.one_off])
             else:
-                _check_unused(view, key, plan.node)
+                check_not_moving(view, key.name)
+                _refuse_users(view, key, _unstopped_users(view, plan, key))
         if plan.is_claimed:
             check_tasks_follow(view, plan)
         check_options(view, plan)
+        if plan.kept_name:
+            if not (await self._inspect(plan.node.id, plan.kept_name)).exists:
+                raise NotFound(f"node {view.hostname(plan.node.id)} has no volume {plan.kept_name}")
+            return
         if plan.snapshot.kind == VOLUME and plan.service is not None:
             # The service would keep using its image's own volume, whatever is restored around it.
             misplaced = await self.misplaced_data(plan.service)
@@ -358,6 +356,7 @@ class Restores:
             # All volumes of one dump begin in one transaction, so no task starts on a mix of old and new.
             node = find_node(view, plan.node.id, own_id="")
             for key in plan.keys:
+                _refuse_users(view, key, _unstopped_users(view, plan, key))
                 begin_replacement(
                     tx, key, node, filled=plan.source(key), operation_id=move_id, now=self.now()
                 )
@@ -372,7 +371,9 @@ class Restores:
 
         # If the client leaves now, the clean-up has to know whether the move has begun.
         await run_to_completion(self.store.update(begin))
-        await self.store.until(lambda: not _are_moving(view, plan))
+        await self.store.until(lambda: not _are_moving(view, plan) or bool(_stall_reason(view, plan)))
+        if reason := _stall_reason(view, plan):
+            raise FailedPrecondition(f"the restore is not complete: {reason}")
         kept = []
         for key, old in before.items():
             move = (claim_of(view, key) or pb.VolumeClaim()).move
@@ -423,16 +424,33 @@ def _is_node_ready(view: Tables, node_id: str) -> bool:
     return (view.nodes.get(node_id) or pb.Node()).status.state == pb.NODE_STATE_READY
 
 
-def _check_unused(view: Tables, key: VolumeKey, node: pb.Node) -> None:
-    """Raises FailedPrecondition if the volume is being moved, or a task on the node uses it."""
-    check_not_moving(view, key.name)
-    for task in view.tasks.find("local_volume", key.name):
-        if task.node_id == node.id and is_occupying(task):
-            hostname = view.hostname(node.id)
-            raise FailedPrecondition(
-                f"service {task.service_name} uses volume {key.name} on {hostname}: first stop it there, for "
-                f'example with "swarmlet service update --constraint-add node.hostname!={hostname}"'
-            )
+def _unstopped_users(view: Tables, plan: RestorePlan, key: VolumeKey) -> list[pb.Task]:
+    """Returns the tasks that use the volume on the plan's node, and that the restore does not stop.
+
+    A move stops those that follow the claim. The node replaces no volume that a container has mounted.
+    """
+    stopped_ids = {task.id for task in users_of(view, key)} if plan.is_claimed else set()
+    tasks = filter(is_occupying, view.tasks.find("local_volume", key.name))
+    return [task for task in tasks if task.node_id == plan.node.id and task.id not in stopped_ids]
+
+
+def _refuse_users(view: Tables, key: VolumeKey, users: Sequence[pb.Task]) -> None:
+    """Raises FailedPrecondition, with advice, if there is any such user of the volume."""
+    for task in users:
+        hostname = view.hostname(task.node_id)
+        if task.service_name == BACKUP_SERVICE:
+            raise FailedPrecondition(f"a backup reads volume {key.name} on {hostname}: try again after it")
+        raise FailedPrecondition(
+            f"service {task.service_name} uses volume {key.name} on {hostname}: first stop it there, for "
+            f'example with "swarmlet service update --constraint-add node.hostname!={hostname} '
+            f'{task.service_name}"'
+        )
+
+
+def _stall_reason(view: Tables, plan: RestorePlan) -> str:
+    """Returns the error of a replacement that the leader keeps retrying; empty if there is none."""
+    claims = (claim_of(view, key) or pb.VolumeClaim() for key in plan.keys)
+    return next((claim.move.error for claim in claims if is_moving(claim)), "")
 
 
 def _are_moving(view: Tables, plan: RestorePlan) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections import Counter
 from datetime import datetime
 from typing import NamedTuple
@@ -12,8 +13,8 @@ from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.backups.databases.databases import dump_command
 from swarmlet.control.agents import TransientError
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.data.backup_coverage import makes_dump, needs_backup
-from swarmlet.rules.data.storage import Storage, is_on_file_server, name_for, storages
+from swarmlet.rules.data.service_data import DataKind, makes_dump, service_data
+from swarmlet.rules.data.storage import is_on_file_server
 from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_moving, volume_keys
 from swarmlet.store.one_off import one_off_task
 from swarmlet.store.tables import Tables
@@ -38,7 +39,7 @@ def copies_of(view: Tables, service: pb.Service, now: datetime) -> list[VolumeCo
     tasks = tasks or [one_off_task(view, service, pb.ONE_OFF_RUN, "", now)]
     mounted: dict[tuple[VolumeKey, str], bool] = {}
     for task in tasks:
-        for key in volume_keys(task, service.spec.task_template.placement):
+        for key in (item.key for item in service_data(service, [task]) if item.kind is not DataKind.PATH):
             node_id = _node_with(view, task, key)
             runs_there = is_running(task) and task.node_id == node_id
             mounted[key, node_id] = mounted.get((key, node_id), False) or runs_there
@@ -113,9 +114,7 @@ def check_readable(view: Tables, copy: VolumeCopy) -> None:
     if claim is not None and is_moving(claim):
         raise TransientError(f"volume {name} is being moved or restored")
     if node is None:
-        raise FailedPrecondition(
-            f'it is not clear which node has the volume {name}: see "swarmlet volume ls"'
-        )
+        raise TransientError(f'it is not clear which node has the volume {name}: see "swarmlet volume ls"')
     hostname = view.hostname(node.id)
     if node.status.state != pb.NODE_STATE_READY:
         raise TransientError(f"{hostname}, which has the volume {name}, is down")
@@ -124,19 +123,19 @@ def check_readable(view: Tables, copy: VolumeCopy) -> None:
     if is_superseded(view, name, node):
         raise FailedPrecondition(f"the copy of the volume {name} on {hostname} is superseded")
     if not copy.is_mounted and name not in node.description.volumes.names:
-        raise FailedPrecondition(f"{hostname} has no volume {name}")
+        raise TransientError(f"{hostname} has no volume {name}")
 
 
 def _data_places(view: Tables, service: pb.Service, task: pb.Task) -> set[tuple[str, str]]:
     """Returns the task's volumes and paths that need a backup, each with its node's id unless all have it."""
-    keys = {key.name: key for key in volume_keys(task, service.spec.task_template.placement)}
+    mounts = {posixpath.normpath(mount.target): mount for mount in task.spec.container_spec.mounts}
     places = set()
-    for mount in task.spec.container_spec.mounts:
-        storage = Storage.of(mount)
-        name = name_for(task, storage)
-        node_id = _node_with(view, task, keys[name]) if name in keys else task.node_id
-        if node_id and storage in storages(task.spec) and needs_backup(service.spec, storage.target):
-            places.add((name, "" if is_on_file_server(mount, view.nodes, name) else node_id))
+    for item in service_data(service, [task]):
+        name = item.key.name
+        node_id = task.node_id if item.kind is DataKind.PATH else _node_with(view, task, item.key)
+        if node_id and item.needs_backup and item.kind in (DataKind.VOLUME, DataKind.PATH):
+            is_shared = is_on_file_server(mounts[posixpath.normpath(item.target)], view.nodes, name)
+            places.add((name, "" if is_shared else node_id))
     return places
 
 

@@ -33,14 +33,17 @@ log = structlog.get_logger(__name__)
 async def recall_backups(store: Store, restic: Restic) -> None:
     """Sets the last success of new services from their earlier snapshots. Runs until cancelled.
 
-    Each leader queries the repository once about a service.
+    Each leader queries the repository once about a service, and again after a service was removed: the
+    snapshots of that one can be inherited only then.
     """
     view = store.view
     queried: set[str] = set()
+    service_ids: set[str] = set()
     with acting_as(controller("backups")), store.watching(_is_relevant) as watcher:
         while True:
             waiting = _without_success(view)
-            queried &= waiting
+            previous_ids, service_ids = service_ids, {s.id for s in view.services if _has_backups(s)}
+            queried = queried & waiting if previous_ids <= service_ids else set()
             if waiting <= queried:
                 await watcher.changed()
                 continue
@@ -70,11 +73,18 @@ def _lacks_success(service: pb.Service) -> bool:
     return service.spec.HasField("backup") and not service.backup_status.HasField("last_success")
 
 
+def _has_backups(service: pb.Service) -> bool:
+    """Whether the service makes backups, or has made one."""
+    return service.spec.HasField("backup") or service.backup_status.HasField("last_success")
+
+
 def _is_relevant(change: ObjectChange) -> bool:
-    """Whether the change may add a service whose earlier backups must be looked up."""
+    """Whether the change may add a service that lacks a success, or free backups for such a service."""
     if isinstance(change.new, pb.Cluster):
         return change.differs(lambda cluster: cluster.backups.state.HasField("last_success"))
-    return isinstance(change.new, pb.Service) and _lacks_success(change.new)
+    if not isinstance(service := change.current, pb.Service):
+        return False
+    return _has_backups(service) if change.new is None else _lacks_success(service)
 
 
 def _recall(

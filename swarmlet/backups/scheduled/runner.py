@@ -28,6 +28,7 @@ from swarmlet.backups.jobs import (
 from swarmlet.backups.repository import LOCKED, Restic, ResticError
 from swarmlet.backups.restore.volume_restores import NoRoom, Restores
 from swarmlet.backups.scheduled.operations import Operations, Outcome, SavedCopies, StateSource
+from swarmlet.backups.scheduled.stopping import UpdateInProgress, awaits_update
 from swarmlet.backups.state import editing_status, job_of, queue_run, repository_of
 from swarmlet.control.agents import TransientError
 from swarmlet.manager.reconcile import WAIT_SECONDS_MAX
@@ -73,8 +74,10 @@ class BackupRunner:
         Raises SwarmletError if the store refuses a write.
         """
         with acting_as(controller("backups")):
-            interrupted = [job.key for job in self._jobs() if job.status.HasField("started_at")]
-            await self._store.batch(partial(_requeue, key) for key in interrupted)
+            interrupted = [job for job in self._jobs() if job.status.HasField("started_at")]
+            await self._store.batch(
+                partial(_requeue, job.key, job.status.started_at.ToDatetime(UTC)) for job in interrupted
+            )
             while True:
                 await self._run_job(await self._next_job())
 
@@ -89,8 +92,9 @@ class BackupRunner:
         with self._store.watching(_concerns_backups) as watcher:
             while True:
                 queued = [job for job in self._jobs() if job.status.HasField("queued_at")]
-                job = min(queued, key=partial(_place_in_queue, self._now()), default=None)
-                wait_seconds = None
+                runnable = [job for job in queued if not self._awaits_update(job)]
+                job = min(runnable, key=partial(_place_in_queue, self._now()), default=None)
+                wait_seconds = WAIT_SECONDS_MAX if len(runnable) < len(queued) else None
                 if job is not None and not are_paused(self._store.view):
                     wait = job.status.queued_at.ToDatetime(UTC) - self._now()
                     # No run is postponed for longer: the clock of an earlier leader was ahead.
@@ -99,14 +103,22 @@ class BackupRunner:
                     wait_seconds = min(wait.total_seconds(), WAIT_SECONDS_MAX)
                 await watcher.changed(wait_seconds)
 
+    def _awaits_update(self, job: BackupJob) -> bool:
+        """Whether the queued job lets others pass, because it would stop a service that is being updated."""
+        service = self._store.view.services.get(job.key) or pb.Service()
+        return awaits_update(service, job.status.queued_at.ToDatetime(UTC), self._now())
+
     async def _run_job(self, job: BackupJob) -> None:
         """Records the job's start, runs it until it ends or is removed, and records the outcome."""
-        started_at = self._now()
+        queued_at, started_at = job.status.queued_at.ToDatetime(UTC), self._now()
         repository = repository_of(self._store.view).repository
         await self._store.update(partial(_record_start, job.key, started_at))
         saved = self._retries.pop(_run_key(job), set())
-        finished = (await first_of(self._execute(job, saved), self._until_removed(job.key)))[0]
+        finished = (await first_of(self._execute(job, queued_at, saved), self._until_removed(job.key)))[0]
         outcome = finished.result()
+        if isinstance(outcome, UpdateInProgress):
+            await self._store.update(partial(_requeue, job.key, queued_at))
+            return
         if isinstance(outcome, SwarmletError):
             log.warning("backup job failed", job=job.title, error=outcome.message)
         elif outcome is not None:
@@ -126,7 +138,9 @@ class BackupRunner:
         if job is not None and job.status.queued_at.ToDatetime(UTC) > self._now():
             self._retries[_run_key(job)] = saved
 
-    async def _execute(self, job: BackupJob, saved: SavedCopies) -> Outcome | SwarmletError:
+    async def _execute(
+        self, job: BackupJob, queued_at: datetime, saved: SavedCopies
+    ) -> Outcome | SwarmletError:
         """Runs the job's operation with its timeout. Returns the outcome or the error."""
         service = self._store.view.services.get(service_id_of(job.key)) or pb.Service()
         policy = service.spec.backup
@@ -139,7 +153,9 @@ class BackupRunner:
                 if job.is_rehearsal:
                     return await self._operations.rehearse(service)
                 if job.service:
-                    return await self._operations.back_up_service(service, self._now() + timeout, saved)
+                    return await self._operations.back_up_service(
+                        service, queued_at, self._now() + timeout, saved
+                    )
                 operations = self._operations
                 run = {STATE: operations.back_up_state, PRUNE: operations.prune, CHECK: operations.check}
                 return await run[job.key]()
@@ -183,10 +199,10 @@ def _concerns_backups(change: ObjectChange) -> bool:
     )
 
 
-def _requeue(key: str, tx: Transaction) -> None:
-    """Queues a run again that an earlier leader had begun. A stopped service starts at once."""
+def _requeue(key: str, queued_at: datetime, tx: Transaction) -> None:
+    """Queues a run again that has begun, but has no outcome. A stopped service starts at once."""
     with editing_status(tx, key) as status:
-        queue_run(status, status.started_at.ToDatetime(UTC))
+        queue_run(status, queued_at)
         status.ClearField("started_at")
         status.ClearField("stopped_until")
 

@@ -2,17 +2,21 @@
 
 Each task is replaced by one on the same node, which the orchestrator keeps at READY while the service's
 `stopped_until` lies ahead. So the service starts again by that time, whatever becomes of the backup.
+
+A stop would replace the tasks that an update watches, and so hide their failure. So the backup waits for a
+rolling update, and an update that begins during the stop waits for the backup, with its `pre_start` steps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.taskstate import is_desired_up, is_terminal
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_terminal
 from swarmlet.backups.state import editing_status
+from swarmlet.control.agents import TransientError
 from swarmlet.manager.volumes.stopping import stop_users
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.store.store import Store, Transaction
@@ -20,14 +24,44 @@ from swarmlet.store.tables import Tables
 
 MARGIN = timedelta(seconds=30)
 """Between the backup's deadline and the service's start: restic has to end first."""
+UPDATE_WAIT = timedelta(minutes=30)
+"""How long a backup waits for an update, beyond the update's monitor time."""
+
+
+class UpdateInProgress(FailedPrecondition):
+    """An update has begun since the backup did, so the backup has to return to the queue."""
+
+
+def awaits_update(service: pb.Service, queued_at: datetime, now: datetime) -> bool:
+    """Whether the service's backup, which was queued at that time, still waits for a rolling update.
+
+    A paused or held update waits for a user, so no backup waits for it. One that is stuck delays only the
+    backups at its beginning.
+    """
+    spec, status = service.spec, service.update_status
+    if status.state == pb.UPDATE_STATE_UPDATING:
+        config = spec.update_config
+    elif status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
+        config = spec.rollback_config
+    else:
+        return False
+    wait = UPDATE_WAIT + timedelta(microseconds=config.monitor_ns // 1_000)
+    until = min(queued_at, status.started_at.ToDatetime(UTC)) + wait
+    # A time further ahead is from a leader whose clock was wrong.
+    return spec.backup.stop and now < until <= now + wait
 
 
 async def stop_service(
-    store: Store, service_id: str, deadline: datetime, now: Callable[[], datetime]
+    store: Store, service_id: str, queued_at: datetime, deadline: datetime, now: Callable[[], datetime]
 ) -> None:
     """Stops the service's tasks until the deadline, and waits for their end. Raises FailedPrecondition."""
 
     def mark_stopped(tx: Transaction) -> None:
+        if awaits_update(tx.get(pb.Service, service_id) or pb.Service(), queued_at, now()):
+            raise UpdateInProgress("the service is being updated")
+        for task in filter(is_desired, tx.view.tasks.find("one_off", service_id)):
+            if task.one_off == pb.ONE_OFF_PRE_START:
+                raise TransientError("a pre_start step of the service is running, and may write to its data")
         _check_nodes(tx.view, _active_tasks(tx.view, service_id))
         with editing_status(tx, service_id) as status:
             status.stopped_until.FromDatetime(deadline + MARGIN)

@@ -20,14 +20,15 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_terminal
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.rules.data.volumes import LOST, VolumeKey, has_mounts, volume_keys
+from swarmlet.rules.data.service_data import DataKind, service_data
+from swarmlet.rules.data.volumes import LOST, VolumeKey, has_mounts
 from swarmlet.rules.nodes.constraints import NODE_LABEL_PREFIX, node_matches, parse_constraints
 from swarmlet.rules.services.updates import stored_templates
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.rules.tasks.task_image import complete_image
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
-from swarmlet.store.volumes import claim_of, claimable_keys, placement_of
+from swarmlet.store.volumes import claim_of, claimable_keys, is_unwritten, placement_of
 
 
 def recovery_transaction(
@@ -144,8 +145,11 @@ def _claim_volumes(tx: Transaction, recovery: pb.Recovery) -> None:
                 changed.ClearField(field)
     users: defaultdict[VolumeKey, list[pb.Task]] = defaultdict(list)
     for task in _newest_tasks(view):
-        for key in volume_keys(task, placement_of(view, task)):
-            users[key].append(task)
+        for item in service_data(view.services.get(task.service_id) or pb.Service(), [task]):
+            # The project's files fill an unwritten folder again. But its backup may be newer than the state.
+            has_no_data = not item.is_saved and is_unwritten(view, item.key.name)
+            if item.kind is not DataKind.PATH and not has_no_data:
+                users[item.key].append(task)
     for key, tasks in sorted(users.items()):
         node_ids = sorted({task.node_id for task in tasks})
         if (claim_of(view, key) or pb.VolumeClaim()).has_data:

@@ -373,7 +373,9 @@ def _cancel(transaction: Transaction, key: VolumeKey) -> None:
     claim = claim_of(transaction.view, key)
     if claim is None or not is_moving(claim):
         raise FailedPrecondition(f"volume {key.name} is not being moved")
-    if claim.move.filled_volume and claim.move.state != pb.VOLUME_MOVE_STATE_STOPPING:
+    move = claim.move
+    # A replacement with an error is retried until it succeeds, so a user must be able to end it.
+    if move.filled_volume and move.state != pb.VOLUME_MOVE_STATE_STOPPING and not move.error:
         raise FailedPrecondition(f"too late: the data of volume {key.name} is being replaced")
     with transaction.edit(claim) as changed:
         changed.move.is_cancelled = True

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.rules.data.backup_coverage import makes_dump
 from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.data.service_data import makes_dump
 from swarmlet.rules.data.storage import data_mounts
 from swarmlet.rules.data.volumes import (
     VolumeKey,

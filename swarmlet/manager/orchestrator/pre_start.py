@@ -25,6 +25,8 @@ from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.privileges import spec_refusal
+from swarmlet.rules.tasks.stop_settings import stopped_until
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -48,6 +50,8 @@ def plan_pre_start(context: PlanContext, plan: ReconcilePlan) -> None:
         return
     if gate.step_task_id:
         _watch(context, context.view.tasks.get(gate.step_task_id), plan)
+    elif (held_until := stopped_until(context.service, context.now)) is not None:
+        plan.requeue_at(held_until)
     elif (earlier := next((task for task in tasks if not is_terminal(task.status.state)), None)) is None:
         plan.edits.append(_create(context))
     elif _is_down_past_grace(context, earlier.node_id, plan):
@@ -135,6 +139,8 @@ def _create(tx: Transaction, context: PlanContext) -> None:
     if service is None or not all(
         is_terminal(earlier.status.state) for earlier in _step_tasks(tx.view, service.id)
     ):
+        return
+    if stopped_until(ClockSteps(tx.view).service(service), context.now) is not None:
         return
     if refusal := spec_refusal(tx.view.cluster(), service.spec):
         _fail(context, refusal)(tx)

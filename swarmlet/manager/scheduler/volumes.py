@@ -334,7 +334,7 @@ def _apart(view: Tables, one: tuple[VolumeKey, str], other: tuple[VolumeKey, str
     if not is_down(node_id):
         return f"{text}: {remedy}"
     release = f'"swarmlet volume release {volume_argument(key)}" starts without it'
-    return f"{text}, which is down: {remedy}; or {release}"
+    return f"{text}, which is down: {remedy}" + ("" if release in remedy else f"; or {release}")
 
 
 def _after_removal(view: Tables, key: VolumeKey, hostname: str) -> str:

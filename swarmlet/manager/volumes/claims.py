@@ -19,10 +19,10 @@ from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_r
 from swarmlet.manager.orchestrator.slot import force_replace
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.rules.data.inventories import changed_volumes
+from swarmlet.rules.data.inventories import changed_volumes, lacks_volume
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import claimable_names, is_shared
-from swarmlet.rules.data.volumes import VolumeKey, is_moving, is_path, local_mounts
+from swarmlet.rules.data.volumes import LOST, VolumeKey, is_moving, is_path, local_mounts
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables, slot_key
@@ -65,6 +65,9 @@ class VolumeClaims:
             case pb.Task() if value.status.container_status.unnamed_volumes:
                 return [("slot", slot_key(value)), *claimable_names(value)]
             case pb.Task() if value.status.state >= pb.TASK_STATE_RUNNING:
+                return claimable_names(value)
+            case pb.Task() if value.status.state == pb.TASK_STATE_ASSIGNED:
+                # Its node is about to create its volumes: see `_follow_rejoined_host`.
                 return claimable_names(value)
             case pb.Service() if local_mounts(task := value.spec.task_template) or task.placement.pin_volumes:
                 return [("service", value.id)]
@@ -293,17 +296,22 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
 
 
 def _follow_rejoined_host(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
-    """Gives a lost node's claim to the same host under a new id, if that host still has the volume."""
+    """Gives a lost node's claim to the same host under a new id, if that host still has the volume.
+
+    If it lacks the volume, and a task there is about to create one of that name, the claim forgets the host.
+    """
     spec = claim.spec
+    mounting_ids = {task.node_id for task in view.tasks.find("local_volume", spec.name)}
     rejoined = []
     for other in view.nodes.find("hostname", spec.hostname):
-        has_volume = other.status.state == pb.NODE_STATE_READY and view.nodes.has(
-            "volume", spec.name, other.id
-        )
         # A machine that has had the same name all along is another one.
         has_joined_since = other.created_at.ToNanoseconds() > claim.updated_at.ToNanoseconds()
-        if has_volume and has_joined_since:
+        if other.status.state != pb.NODE_STATE_READY or not has_joined_since:
+            continue
+        if view.nodes.has("volume", spec.name, other.id):
             rejoined.append(other)
+        elif lacks_volume(other, spec.name) and other.id in mounting_ids and not is_path(spec.name):
+            return _rename_host(claim, spec.hostname + LOST)
     if len(rejoined) != 1:
         return None
     return _claim(VolumeKey(spec.name, spec.replica), claim, rejoined[0].id)

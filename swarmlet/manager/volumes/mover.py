@@ -9,6 +9,8 @@ The volumes of one request are copied one after the other, in one stop of their 
 one transaction or not at all, so neither a failure nor a new leader leaves a service's volumes on two nodes.
 
 A restore ends with a move too. Its data is on the target already, in a *filled* volume, so nothing is copied.
+Installing it cannot be undone. So once one of several volumes may have lost its present data, the move does
+not fail: it stores the error and tries again, and the tasks wait, until it succeeds or a user cancels it.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from swarmlet.util.task_set import TaskSet, first_of
 
 PROGRESS_SECONDS = 0.5
 RETRY_SECONDS = 1.0
+INSTALL_RETRY_SECONDS = 10.0
 ATTEMPTS_MAX = 3
 
 log = structlog.get_logger(__name__)
@@ -62,12 +65,9 @@ async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetim
 
 
 def _attempt(claim: pb.VolumeClaim) -> str:
-    """Returns a key that is equal for the claims that move together.
-
-    The volumes of a restore do not: each may have another source, and installing its data cannot be undone.
-    """
+    """Returns a key that is equal for the claims that move together. A restore's may be on several nodes."""
     move = claim.move
-    return f"{claim.id if move.filled_volume else claim.spec.node_id} {move.operation_id}"
+    return f"{'' if move.filled_volume else claim.spec.node_id} {move.operation_id}"
 
 
 @dataclass
@@ -85,12 +85,16 @@ class _Volume:
         return VolumeKey(self.claim.spec.name, self.claim.spec.replica)
 
     @property
+    def source_id(self) -> str:
+        return self.claim.spec.node_id
+
+    @property
     def mark_id(self) -> str:
         return id_from("volume-mark", self.claim.id, self.claim.move.operation_id)
 
 
 class _Move:
-    """Moves volumes that have the same source and the same target."""
+    """Moves volumes to one target: from one source, or from the filled volumes of one restore."""
 
     def __init__(
         self, store: Store, agents: AgentCaller, claims: Sequence[pb.VolumeClaim], now: Callable[[], datetime]
@@ -99,10 +103,11 @@ class _Move:
         self._agents = agents
         self._volumes = sorted(map(_Volume, claims), key=lambda volume: volume.key)
         self._names = ",".join(volume.key.name for volume in self._volumes)
-        self._source = claims[0].spec.node_id
-        self._source_hostname = claims[0].spec.hostname
         self._target = claims[0].move.target_node_id
-        self._filled = claims[0].move.filled_volume
+        self._is_restore = bool(claims[0].move.filled_volume)
+        self._may_have_installed = any(claim.move.state > pb.VOLUME_MOVE_STATE_STOPPING for claim in claims)
+        self._error = claims[0].move.error
+        """Why the last attempt has failed, if that does not end the move."""
         self._now = now
 
     async def run(self) -> None:
@@ -111,8 +116,8 @@ class _Move:
                 ended.result()
             await self._store.update(self._finish)
             log.info("volume moved", volume=self._names, node=self._store.view.hostname(self._target))
-            if self._filled:
-                await self._discard(pb.VolumeCall(name=self._filled, remove=True))
+            for volume in self._volumes if self._is_restore else ():
+                await self._discard(pb.VolumeCall(name=volume.claim.move.filled_volume, remove=True))
         except SwarmletError as error:
             await self._abort(error.message)
         except Exception as error:
@@ -121,12 +126,25 @@ class _Move:
 
     async def _prepare_with_retries(self) -> None:
         """Prepares the target, and retries if a node loses its session, as a busy one may."""
-        for _ in range(ATTEMPTS_MAX - 1):
+        attempt = 0
+        while True:
+            attempt += 1
             try:
                 return await self._prepare_target()
-            except TransientError as error:
-                log.warning("move interrupted", volume=self._names, reason=error.message)
-        return await self._prepare_target()
+            except SwarmletError as error:
+                if isinstance(error, TransientError) and attempt < ATTEMPTS_MAX:
+                    log.warning("move interrupted", volume=self._names, reason=error.message)
+                    continue
+                if not self._may_leave_mixture():
+                    raise
+                self._error = error.message
+            await asyncio.sleep(INSTALL_RETRY_SECONDS)
+
+    def _may_leave_mixture(self) -> bool:
+        """Whether a failure could let tasks start on both restored and present volumes."""
+        is_in_place = any(volume.source_id == self._target for volume in self._volumes)
+        has_target = self._store.view.nodes.get(self._target) is not None
+        return self._may_have_installed and len(self._volumes) > 1 and is_in_place and has_target
 
     async def _prepare_target(self) -> None:
         """Stops the volumes' tasks, puts the data on the target, and marks the source as superseded."""
@@ -134,19 +152,19 @@ class _Move:
         await stop_users(self._store, self._users, self._now)
         for volume in self._volumes:
             if not volume.is_on_target:
-                await (self._install(volume) if self._filled else self._copy(volume))
+                await (self._install(volume) if self._is_restore else self._copy(volume))
                 volume.is_on_target = True
-        source = view.nodes.get(self._source)
-        # Any other source gets its marks later, from `marks`.
-        if self._source != self._target and source is not None and can_mark(source):
-            for volume in self._volumes:
+        for volume in self._volumes:
+            source = view.nodes.get(volume.source_id)
+            # Any other source gets its marks later, from `marks`.
+            if source is not None and source.id != self._target and can_mark(source):
                 await self._mark_source(volume)
 
     async def _mark_source(self, volume: _Volume) -> None:
         """Marks the source's copy. A source that refuses, as with a full disk, gets its mark later too."""
         call = pb.VolumeCall(name=volume.key.name, mark=self._mark(volume))
         try:
-            await complete_call(self._store.view, self._agents, self._source, call)
+            await complete_call(self._store.view, self._agents, volume.source_id, call)
         except TransientError:
             raise
         except FailedPrecondition as error:
@@ -159,16 +177,22 @@ class _Move:
 
     async def _install(self, volume: _Volume) -> None:
         """Replaces the volume's data on the target with the restored data, and keeps the old data."""
-        volume.state = pb.VOLUME_MOVE_STATE_COPYING
-        # This cannot be undone. The stored state refuses later cancellations.
+        # This cannot be undone. The stored state refuses later cancellations, by any of the volumes' names.
+        for companion in self._volumes:
+            companion.state = pb.VOLUME_MOVE_STATE_COPYING
         await self._store.update(self._store_progress)
         kept_as = volume.claim.move.kept_as
         options = driver_options(self._store.view, volume.key.name, self._target)
         install = pb.VolumeInstall(
-            filled=self._filled, kept_as=kept_as, mark=self._mark(volume), options=options
+            filled=volume.claim.move.filled_volume, kept_as=kept_as, mark=self._mark(volume), options=options
         )
         call = pb.VolumeCall(name=volume.key.name, install=install)
-        await complete_call(self._store.view, self._agents, self._target, call)
+        try:
+            await complete_call(self._store.view, self._agents, self._target, call)
+        except TransientError:
+            self._may_have_installed = True
+            raise
+        self._may_have_installed = True
 
     async def _copy(self, volume: _Volume) -> None:
         volume.state = pb.VOLUME_MOVE_STATE_COPYING
@@ -191,7 +215,7 @@ class _Move:
             node = view.nodes.get(task.node_id)
             if node is not None and node.status.state != pb.NODE_STATE_DOWN:
                 reachable.append(task)
-            elif task.node_id == (self._target if self._filled else self._source):
+            elif task.node_id == (self._target if self._is_restore else self._volumes[0].source_id):
                 raise FailedPrecondition(f"node {view.hostname(task.node_id)} is down")
         return reachable
 
@@ -200,7 +224,7 @@ class _Move:
 
         Ends only by an error: the copy is complete when the target says so.
         """
-        async with aclosing(self._call(self._source, volume, pb.VolumeCall(export=True))) as responses:
+        async with aclosing(self._call(volume.source_id, volume, pb.VolumeCall(export=True))) as responses:
             async for response in responses:
                 # Once, since each access copies it.
                 if data := response.data:
@@ -212,7 +236,7 @@ class _Move:
                 elif response.checksum:
                     checksum.set_result(response.checksum)
         if not checksum.done():
-            raise FailedPrecondition(f"node {self._source_hostname} did not finish the copy")
+            raise FailedPrecondition(f"node {volume.claim.spec.hostname} did not finish the copy")
         await asyncio.Future()
 
     async def _write(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
@@ -243,11 +267,11 @@ class _Move:
         for volume in self._volumes:
             claim = _current(tx, volume)
             # An earlier leader may have installed a restore's data.
-            state = max(volume.state, claim.move.state) if self._filled else volume.state
-            if (claim.move.state, claim.move.copied_bytes) != (state, volume.copied_bytes):
+            state = max(volume.state, claim.move.state) if self._is_restore else volume.state
+            progress = state, volume.copied_bytes, self._error
+            if (claim.move.state, claim.move.copied_bytes, claim.move.error) != progress:
                 with tx.edit(claim) as changed:
-                    changed.move.state = state
-                    changed.move.copied_bytes = volume.copied_bytes
+                    changed.move.state, changed.move.copied_bytes, changed.move.error = progress
 
     def _finish(self, tx: Transaction) -> None:
         """Moves the volumes' claims to the target, and marks their moves as done."""
@@ -259,6 +283,7 @@ class _Move:
             with tx.edit(claim) as changed:
                 changed.move.state = pb.VOLUME_MOVE_STATE_DONE
                 changed.move.copied_bytes = volume.copied_bytes
+                changed.move.error = ""
                 del changed.voided_marks[:]
             write_claim(tx, volume.key, node, has_data=True)
 
@@ -277,7 +302,7 @@ class _Move:
                 with tx.edit(claim) as changed:
                     changed.move.state = pb.VOLUME_MOVE_STATE_FAILED
                     changed.move.error = reason
-                    if self._source != self._target:
+                    if volume.source_id != self._target:
                         # The source may be marked already, but it still has the current data.
                         changed.voided_marks[:] = [volume.mark_id]
 

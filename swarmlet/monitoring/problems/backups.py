@@ -64,7 +64,7 @@ class BackupProblems:
                     self._jobs[job.key] = deepcopy(job)
             self._volumes.pop(service.id, None)
             self._paths.pop(service.id, None)
-            if exists and (paths := unsaved_paths(service.spec)):
+            if exists and (paths := unsaved_paths(service)):
                 self._paths[service.id] = service.spec.name, paths
             if exists and service.spec.task_template.container_spec.mounts:
                 self._volumes[service.id] = service.spec.name, data_volumes(service), saved_volumes(service)

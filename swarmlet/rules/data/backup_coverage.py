@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
-from swarmlet.rules.data.project_files import is_folder
-from swarmlet.rules.data.storage import storages
-from swarmlet.rules.data.volumes import (
-    describe_volumes,
-    local_mounts,
-    unwritten_folders,
-    volume_names,
-    written_volumes,
+from swarmlet.rules.data.service_data import (
+    NO_BACKUP_LABEL,
+    DataItem,
+    DataKind,
+    anonymous_data,
+    makes_dump,
+    needs_backup,
+    service_data,
 )
+from swarmlet.rules.data.volumes import describe_volumes, local_mounts, unwritten_folders, written_volumes
 from swarmlet.util.plurals import plural
 
-NO_BACKUP_LABEL = "swarmlet.no-backup"
-"""A service label that lists the container paths, separated by commas, whose volumes need no backup."""
 ADVICE = (
     'Add "backup" below x-swarmlet, or use --backup-cron; an anonymous volume needs a name first. '
     f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
@@ -34,12 +32,6 @@ _UNREAD_ADVICE = (
 )
 VOLUMES_SHOWN_MAX = 100
 """The maximum number of volumes that the status of a backup lists."""
-_REPLICAS_MAX = 100
-
-
-def makes_dump(policy: pb.BackupPolicy) -> bool:
-    """Whether the policy saves the output of a command, instead of the service's volumes."""
-    return bool(policy.database or policy.command)
 
 
 def saves_nothing(spec: pb.ServiceSpec) -> bool:
@@ -54,31 +46,18 @@ def lacks_restore_volume(spec: pb.ServiceSpec) -> bool:
     )
 
 
-def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
-    """Whether the mount at `target` needs a backup: no label or placement setting marks it as disposable."""
-    placement = spec.task_template.placement
-    is_unpinned = placement.HasField("pin_volumes") and not placement.pin_volumes
-    if (is_unpinned or placement.sticky_volumes) and not spec.HasField("backup"):
-        return False
-    marked = spec.labels.get(NO_BACKUP_LABEL, "").split(",")
-    return posixpath.normpath(target) not in (posixpath.normpath(path.strip()) for path in marked)
-
-
 def data_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the service's volumes that need a backup, unless they are `unwritten_folders`."""
-    mounts = local_mounts(service.spec.task_template)
-    return _names(
-        service,
-        [mount for mount in mounts if not mount.read_only and needs_backup(service.spec, mount.target)],
-    )
+    return {item.key.name for item in _volumes(service) if item.needs_backup}
 
 
-def unsaved_paths(spec: pb.ServiceSpec) -> list[str]:
+def unsaved_paths(service: pb.Service) -> list[str]:
     """Returns the host paths with the service's data that no backup covers. Only a dump covers paths."""
-    if makes_dump(spec.backup):
+    if makes_dump(service.spec.backup):
+        # The status of the dump names the paths of other replicas: see `unread_warnings`.
         return []
-    paths = (storage for storage in storages(spec.task_template) if storage.is_path)
-    return sorted({storage.source for storage in paths if needs_backup(spec, storage.target)})
+    paths = (item for item in service_data(service) if item.kind is DataKind.PATH)
+    return sorted({item.key.name for item in paths if item.needs_backup})
 
 
 def describe_paths(paths: Collection[str]) -> str:
@@ -88,17 +67,12 @@ def describe_paths(paths: Collection[str]) -> str:
 
 def saved_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the volumes that the service's backup saves. A dump is of its first replica."""
-    mounts = local_mounts(service.spec.task_template) if service.spec.HasField("backup") else []
-    if makes_dump(service.spec.backup):
-        return _names(
-            service, [mount for mount in mounts if not (mount.read_only or is_folder(mount))], replicas=1
-        )
-    return _names(service, mounts)
+    return {item.key.name for item in _volumes(service) if item.is_saved}
 
 
 def mounted_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the local volumes that the service's replicas mount."""
-    return _names(service, local_mounts(service.spec.task_template))
+    return {item.key.name for item in _volumes(service)}
 
 
 def added_volumes(service: pb.Service) -> list[str]:
@@ -121,11 +95,11 @@ def unsaved_volumes(
     unsaved = {name: data_volumes(service) - saved - unwritten for name, service in by_name.items()}
     # No spec lists a volume without a name. It counts as data once it is claimed for a service's slot.
     for volume in volumes:
-        spec = by_name.get(volume.unnamed.service, pb.Service()).spec
-        is_claimed_for_service = bool(spec.name) and volume.HasField("claim")
-        is_data = is_claimed_for_service and needs_backup(spec, volume.unnamed.target)
-        if is_data and not makes_dump(spec.backup):
-            unsaved[spec.name].add(volume.name)
+        service = by_name.get(volume.unnamed.service)
+        if service is not None and volume.HasField("claim"):
+            item = anonymous_data(service, volume.name, volume.unnamed)
+            if item.needs_backup and not item.is_saved:
+                unsaved[service.spec.name].add(volume.name)
     return {service: sorted(names) for service, names in sorted(unsaved.items()) if names}
 
 
@@ -137,7 +111,7 @@ def unsaved_warnings(unsaved: dict[str, list[str]]) -> list[str]:
 
 def unsaved_path_warnings(services: Iterable[pb.Service]) -> list[str]:
     """Returns a warning for each service with host paths that no backup covers; the last adds advice."""
-    unsaved = sorted((service.spec.name, unsaved_paths(service.spec)) for service in services)
+    unsaved = sorted((service.spec.name, unsaved_paths(service)) for service in services)
     lines = [f"no backup of {describe_paths(paths)} of {service}" for service, paths in unsaved if paths]
     return [*lines[:-1], f"{lines[-1]}.\n{PATH_ADVICE}"] if lines else []
 
@@ -169,19 +143,6 @@ def mount_with(mounts: Iterable[pb.Mount], path: str) -> pb.Mount:
     return max(around, key=lambda mount: len(PurePosixPath(mount.target).parts), default=pb.Mount())
 
 
-def _names(service: pb.Service, mounts: list[pb.Mount], replicas: int = 0) -> set[str]:
-    """Returns the names of the local volumes in `mounts`, with templates expanded for each replica.
-
-    `replicas` is the number of replicas to consider; 0 means the service's own number.
-    """
-    if not any("{{" in mount.source for mount in mounts):
-        return {mount.source for mount in mounts}
-    spec = service.spec
-    names = set()
-    for slot in range(min(replicas or spec.mode.replicated.replicas or 1, _REPLICAS_MAX)):
-        task = pb.Task(
-            slot=slot + 1, service_id=service.id, service_name=spec.name, service_labels=spec.labels
-        )
-        task.spec.container_spec.mounts.extend(mounts)
-        names.update(volume_names(task))
-    return names
+def _volumes(service: pb.Service) -> list[DataItem]:
+    """Returns the local volumes that the service's spec gives its replicas."""
+    return [item for item in service_data(service) if item.kind is not DataKind.PATH]

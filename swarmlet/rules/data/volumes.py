@@ -16,7 +16,7 @@ from swarmlet.util.plurals import first_few, plural
 
 LOCAL_DRIVERS = ("", "local")
 LOST = " (lost)"
-"""Appended to a claim's hostname in a restored swarm, so that no new host of that name gets the claim."""
+"""Appended to a claim's hostname so that no new host of that name gets the claim, as in a restored swarm."""
 SHARED = 1
 """The replica whose claim also counts for all tasks that do not need a volume of their own."""
 NAME_LENGTH_MAX = 255
@@ -165,19 +165,24 @@ def describe_volumes(names: Collection[str]) -> str:
 
 
 def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
-    """Returns the name and replica number under which each of the task's local volumes is bound to a node.
+    """Returns the `mount_key` of each of the task's local volumes, and the keys of its anonymous ones."""
+    keys: dict[VolumeKey, None] = {}
+    for mount in local_mounts(task.spec):
+        # The node rejects a task whose template fails.
+        with suppress(InvalidArgument):
+            keys[mount_key(mount, task, placement)] = None
+    return [*keys, *(VolumeKey(volume.name) for volume in task.unnamed_volumes)]
+
+
+def mount_key(mount: pb.Mount, task: pb.Task, placement: pb.Placement) -> VolumeKey:
+    """Returns the name and replica number under which a volume is bound to a node. Raises InvalidArgument.
 
     `placement` is the service's current one. Replicas that may not share a node cannot share a volume: each
     has its own, under the same name. All other volumes have the replica number SHARED.
     """
     is_apart = placement.max_replicas == 1 and task.slot > 0 and not task.HasField("job_iteration")
-    keys: dict[VolumeKey, None] = {}
-    for mount in local_mounts(task.spec):
-        replica = task.slot if is_apart and ".Task.Slot" not in mount.source else SHARED
-        # The node rejects a task whose template fails.
-        with suppress(InvalidArgument):
-            keys[VolumeKey(expanded(mount.source, task), replica)] = None
-    return [*keys, *(VolumeKey(volume.name) for volume in task.unnamed_volumes)]
+    replica = task.slot if is_apart and ".Task.Slot" not in mount.source else SHARED
+    return VolumeKey(expanded(mount.source, task), replica)
 
 
 def has_mounts(task: pb.Task) -> bool:

@@ -1,5 +1,7 @@
 """After a restore, PostgreSQL answers with the rows of the newest backup. With real engines and restic."""
 
+import re
+
 import pytest
 
 from tests.engine.engine import EngineMissing
@@ -132,3 +134,38 @@ def test_the_newest_dump_is_restored_and_not_the_files_of_a_former_backup(site):
     site.restore("changed")
 
     assert shop.rows() == 500
+
+
+def test_a_global_database_gets_its_dump_on_the_node_where_it_was_stopped_as_advised(site):
+    lab, exclusion = site.lab, "node.hostname!=worker1"
+    shop = Shop(site, "each", "--mode=global", "--constraint=node.role==worker", *YEARLY, *DUMPS)
+    shop.set_rows(500)
+    site.back_up("each")
+    shop.set_rows(3)
+    assert f"--constraint-add {exclusion}" in site.restore("--node", "worker1", "each", fails=True)
+    lab.swarmlet("service", "update", "--detach", "--constraint-add", exclusion, "each")
+    states = ("service", "ps", "--format", "{{.CurrentState}}", "each")
+    lab.until(lambda: "Running" not in lab.swarmlet(*states), "the database has stopped", timeout=60)
+
+    site.restore("--node", "worker1", "each")
+
+    lab.swarmlet("service", "update", "--detach", "--constraint-rm", exclusion, "each")
+    assert shop.rows() == 500
+
+
+def test_a_pinned_service_s_anonymous_volume_is_saved_and_restored_on_another_node(site):
+    lab, mounts = site.lab, ("--mount", "target=/data", "--mount", "source=named,target=/named")
+    lab.create("unnamed", "--pin-volumes", "--init", *mounts, *YEARLY, restic.IMAGE, "sh", "-c", "sleep 1d")
+    lab.swarmlet("service", "exec", "unnamed", "sh", "-c", "echo saved >/data/file")
+    claimed = ("volume", "ls", "--format", "{{if .Claim}}{{.Name}}{{end}}")
+    (name,) = lab.until(lambda: re.findall("[0-9a-f]{64}", lab.swarmlet(*claimed)), "the volume is claimed")
+    site.back_up("unnamed")
+    lab.swarmlet("service", "exec", "unnamed", "sh", "-c", "echo damaged >/data/file")
+    (other_node,) = set(NODES) - {lab.tasks("unnamed")[0]["Node"]}
+    lab.swarmlet("service", "scale", "unnamed=0")
+
+    for volume in ("named", name):
+        site.restore("--node", other_node, volume)
+
+    lab.swarmlet("service", "scale", "unnamed=1")
+    assert lab.swarmlet("service", "exec", "unnamed", "sh", "-c", "cat /data/file").strip() == "saved"

@@ -237,7 +237,7 @@ def _live_data(client: Client, plan: pb.RestoreVolumeResponse) -> str:
 
 
 def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb.VolumeMove]:
-    """Waits until the restore's moves have ended, and returns them by volume name.
+    """Waits until the restore's moves have ended or stalled, and returns them by volume name.
 
     Any leader finishes a move that has begun. Raises CliError on timeout.
     """
@@ -248,7 +248,8 @@ def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb
         claims = [
             copy.claim for copy in client.find(pb.Volume) if copy.claim.move.operation_id == plan.move_id
         ]
-        has_ended = not any(map(is_moving, claims)) if claims else waited_seconds >= SETTLE_SECONDS
+        is_under_way = any(is_moving(claim) and not claim.move.error for claim in claims)
+        has_ended = not is_under_way if claims else waited_seconds >= SETTLE_SECONDS
         if has_ended:
             return {claim.spec.name: claim.move for claim in claims}
         time.sleep(POLL_SECONDS)
@@ -259,6 +260,11 @@ def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:
     """Returns a sentence on whether the volume is unchanged, restored, or failed to be replaced."""
     if move is None:
         return f"Volume {name} is unchanged."
+    if move.state < pb.VOLUME_MOVE_STATE_DONE:
+        return (
+            f"The swarm keeps trying to replace volume {name}, and its services wait for that. To start them "
+            f'on what may be a mixture of old and new volumes: "swarmlet volume move --cancel {name}"'
+        )
     if move.state != pb.VOLUME_MOVE_STATE_DONE:
         return f"The replacement of volume {name} has failed, so run the command again: {move.error}"
     is_here = move.source_hostname == hostname

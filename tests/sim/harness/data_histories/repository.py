@@ -11,9 +11,11 @@ from datetime import timedelta
 from unittest import mock
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.backups.repository import Restic, ResticError
-from swarmlet.backups.restore.dump_loader import DumpLoader, Loaded
+from swarmlet.backups.restore.dump_loader import DumpLoader, Loaded, _loading_task
 from swarmlet.rules.data.volumes import volume_names
+from swarmlet.rules.nodes.constraints import node_matches
 from tests.sim.harness.data_histories.model import NOT_DUMPED, Backup, Rows
 from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.sim.harness.world.clusterworld import ClusterWorld
@@ -81,6 +83,10 @@ class Repository:
                 assert command in ("cat", "check"), args
 
     async def _load(self, loader: DumpLoader) -> Loaded:
+        view = loader.store.view
+        task = _loading_task(view, loader.service, "loader", loader.node_id, loader.filled, loader.now())
+        if not node_matches(task.spec.placement.constraints, view.nodes.get(loader.node_id) or pb.Node()):
+            raise FailedPrecondition("no suitable node for the task that loads the dump")
         rows = json.loads(b"".join([chunk async for chunk in loader.dump.chunks()]))
         for name, filled in loader.filled.items():
             self._fill(loader.node_id, filled, rows[name].encode() if name in rows else INITIALIZED)

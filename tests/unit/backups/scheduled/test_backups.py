@@ -521,9 +521,18 @@ def test_service_that_is_stopped_for_its_backup_is_no_problem_until_the_deadline
     assert problems(service, task, hours=3, kind="service") == [("critical", "db does not run")]
 
 
-@pytest.mark.parametrize(("policy", "unsaved"), [({}, {"app": ["a" * 64]}), ({"command": "dump"}, {})])
-def test_only_a_dump_saves_the_data_of_an_anonymous_volume(policy, unsaved):
-    service = pb.Service(spec=pb.ServiceSpec(name="app", backup=policy))
+@pytest.mark.parametrize(
+    ("policy", "is_pinned", "unsaved"),
+    [
+        (None, True, {"app": ["a" * 64]}),
+        ({}, False, {"app": ["a" * 64]}),
+        ({}, True, {}),
+        ({"command": "dump"}, False, {}),
+    ],
+)
+def test_an_anonymous_volume_is_saved_by_a_dump_or_as_a_pinned_service_s_files(policy, is_pinned, unsaved):
+    template = {"placement": {"pin_volumes": is_pinned}}
+    service = pb.Service(spec=pb.ServiceSpec(name="app", backup=policy, task_template=template))
     volume = pb.Volume(name="a" * 64, unnamed={"service": "app", "target": "/data"}, claim={})
 
     assert unsaved_volumes([service], [volume], []) == unsaved

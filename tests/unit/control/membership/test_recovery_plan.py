@@ -7,6 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.control.membership.recovery_plan import assign_hosts, recovery_transaction, rewrite_revisions
+from swarmlet.rules.data.project_files import FOLDER_LABEL
 from swarmlet.rules.data.volumes import LOST, VolumeKey
 from tests.builders import (
     NOW,
@@ -178,6 +179,22 @@ def test_no_task_gets_a_node_until_the_restore_releases_them():
         cluster.run(60)
 
         assert [task.status.state for task in cluster.tasks("web")] == [pb.TASK_STATE_RUNNING]
+
+
+@pytest.mark.parametrize(
+    ("is_written", "policy", "is_awaited"),
+    [(False, None, False), (False, {"command": "dump"}, False), (False, {}, True), (True, None, True)],
+)
+def test_a_project_s_folder_is_awaited_only_if_it_was_written_to_or_saved(is_written, policy, is_awaited):
+    database, node = a_database(), a_node("web", id="id-web")
+    database.spec.MergeFrom(pb.ServiceSpec(backup=policy))
+    database.spec.task_template.container_spec.mounts[0].volume_options.labels[FOLDER_LABEL] = ""
+    node.description.volumes.names.append("data")
+    node.description.volumes.folders.add(name="data", is_written=is_written)
+
+    view = recovered(node, database, a_task(database, node_id="id-web"))
+
+    assert (len(view.volume_claims), list(view.cluster().recovery.copies)) == (is_awaited, [])
 
 
 def test_only_claims_with_data_are_kept_as_lost_and_without_their_moves():

@@ -5,8 +5,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.rules.data.volumes import VolumeKey, expected_node_id
-from swarmlet.store.volumes import write_claim
-from tests.builders import GIB
+from swarmlet.store.volumes import way_off_node, write_claim
+from tests.builders import GIB, a_global_service
 from tests.unit.manager.harness import Cluster
 from tests.unit.manager.volumes.pinned_services import (
     a_host,
@@ -254,6 +254,28 @@ def test_claim_follows_a_host_that_joins_again_with_the_data(cluster):
     assert places(cluster) == ["a"]
 
 
+@pytest.mark.parametrize("has_kept_its_disk", [True, False])
+def test_claim_does_not_follow_a_host_to_a_volume_that_a_global_task_has_created(cluster, has_kept_its_disk):
+    has(cluster, "a", "data")
+    proxy = a_global_service("proxy")
+    proxy.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data", read_only=True
+    )
+    start(cluster, a_user())
+    start(cluster, proxy)
+    cluster.remove_node(node(cluster, "a"))
+    cluster.run(60)
+
+    cluster.add(a_host("a", *["data"] * has_kept_its_disk))
+    cluster.run(5)
+    if not has_kept_its_disk:
+        has(cluster, "a", "data")
+    cluster.remove_service("proxy")
+    cluster.run(60)
+
+    assert places(cluster) == ["a"] * has_kept_its_disk
+
+
 @pytest.mark.parametrize(("restored", "lost"), [("data", "files"), ("files", "data")])
 def test_task_names_the_volume_that_is_still_on_a_removed_node(cluster, restored, lost):
     has(cluster, "a", "data", "files")
@@ -368,6 +390,23 @@ def test_update_that_pins_a_service_passes_its_unnamed_volume_on_after_the_old_t
 
     (new,) = cluster.running("db")
     assert (new.node_id, new.takes_place_of, inherited(cluster)) == (old.node_id, old.id, [("f" * 64, "/db")])
+
+
+@pytest.mark.parametrize(
+    ("policy", "command"), [(None, "move"), ({}, "restore"), ({"command": "dump"}, "release")]
+)
+def test_advice_names_the_restore_of_an_unnamed_volume_only_if_its_files_are_saved(
+    cluster, level_4, policy, command
+):
+    change(cluster, cluster.view.cluster(), lambda c: setattr(c.spec.backup, "repository", "s3:bucket"))
+    service = a_plain_service(True)
+    service.spec.MergeFrom(pb.ServiceSpec(backup=policy))
+    start(cluster, service)
+    reports_unnamed(cluster, "f" * 64)
+
+    advice = way_off_node(cluster.view, VolumeKey("f" * 64), "removed-node", "b")
+
+    assert advice.partition('"swarmlet volume ')[2].startswith(command)
 
 
 def test_named_mount_takes_the_place_of_an_unnamed_volume(cluster, level_4):
