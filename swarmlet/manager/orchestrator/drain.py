@@ -11,6 +11,7 @@ read from the tasks, so a new leader continues the drain. An older leader moves 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -35,7 +36,10 @@ from swarmlet.store.watch import ObjectChange
 
 KEY = "drains"
 MOVES_MIN, MOVES_MAX = 2, 12
-"""As many tasks leave a node at a time as the available nodes have processors, within these limits."""
+"""As many tasks leave a node at a time as the available nodes have processors, within these limits.
+
+Of those that must stop first, a node takes over as many as it has processors, but at least MOVES_MIN.
+"""
 STEP_TIME_MAX = timedelta(seconds=7)
 """How long a step of a move counts towards the limit without a report. Nodes explain a wait after 5 s."""
 STOP_TIME_MAX = timedelta(seconds=1)
@@ -132,6 +136,8 @@ class _NodeDrain:
         """By service id: the ids of its direct and indirect dependencies."""
         self._tasks: list[pb.Task] = []
         self._moves: dict[SlotKey, _Move] = {}
+        self._has_backlog = False
+        """Whether a prepared successor waits for the other handovers to its node."""
 
     def read(self, tasks: list[pb.Task]) -> Iterator[None]:
         """Finds the node's moves in progress. `tasks` includes those that have ended."""
@@ -158,23 +164,36 @@ class _NodeDrain:
         tasks, moves = self._tasks, list(self._moves.values())
         waiting = list(filter(awaits_turn, tasks))
         replicas = [task for task in waiting if task.slot]
-        limit = max(pace, self._shutdown_pace([task for task in tasks if task.slot and is_running(task)]))
-        yield from self._allow_stops(moves, limit)
-        self._give_turns(replicas, moves, limit, set(needed))
+        running_replicas = [task for task in tasks if task.slot and is_running(task)]
+        pace_min = max(MOVES_MIN, self._shutdown_pace(running_replicas))
+        limit = max(pace, pace_min)
+        yield from self._allow_stops(moves, limit, pace_min)
+        self._give_turns(replicas, moves, 0 if self._has_backlog else limit, set(needed))
         has_others = any(is_occupying(task) for task in tasks if task.slot or task.HasField("job_iteration"))
         for task in waiting:
             if not task.slot and (not has_others or self._is_urgent(task)):
                 self._mark(task, pb.TaskDrain(turn_at=self._stamp))
 
-    def _allow_stops(self, moves: list[_Move], limit: int) -> Iterator[None]:
-        """Lets tasks stop whose successors are prepared, and wait for that."""
-        places = limit - sum(move.old.drain.may_stop and self._is_busy(move) for move in moves)
+    def _allow_stops(self, moves: list[_Move], limit: int, pace_min: int) -> Iterator[None]:
+        """Lets tasks stop whose successors are prepared, and wait for that.
+
+        A service is down while its successor waits in a node's queue of starts. So each node takes over only
+        as many tasks at a time as it has processors, or `pace_min`.
+        """
+        handovers = [move for move in moves if move.old.drain.may_stop and self._is_busy(move)]
+        places = limit - len(handovers)
+        starts_by_node = Counter(new.node_id for _, new in handovers if new is not None)
         for old, new in moves:
             if new is None or not new.takes_place_of or old.drain.may_stop or not is_running(old):
                 continue
             is_prepared = new.status.state == pb.TASK_STATE_READY and not new.awaited_service
-            if self._is_urgent(old) or (is_prepared and places > 0 and not self._serves_alone(old)):
+            target = self._view.nodes.get(new.node_id) or pb.Node()
+            is_target_busy = starts_by_node[new.node_id] >= max(pace_min, _processors(target))
+            self._has_backlog |= is_prepared and is_target_busy
+            has_place = places > 0 and not is_target_busy
+            if self._is_urgent(old) or (is_prepared and has_place and not self._serves_alone(old)):
                 places -= 1
+                starts_by_node[new.node_id] += 1
                 self._stopping.add(old.id)
                 self._mark(old, pb.TaskDrain(may_stop=True))
             yield
@@ -274,10 +293,14 @@ def _pace(view: Tables) -> int:
     for node in view.nodes:
         is_active = availability_for(node, pb.EndpointSpec()) == pb.NODE_AVAILABILITY_ACTIVE
         if is_active and node.status.state == pb.NODE_STATE_READY and not is_shutting_down(node):
-            processors += node.description.resources.nano_cpus // 10**9
+            processors += _processors(node)
         if processors >= MOVES_MAX:
             return MOVES_MAX
     return max(processors, MOVES_MIN)
+
+
+def _processors(node: pb.Node) -> int:
+    return node.description.resources.nano_cpus // 10**9
 
 
 def _drain_inputs(node: pb.Node) -> object:

@@ -79,6 +79,28 @@ def test_the_pace_follows_the_processors_of_the_available_nodes(processors, move
         assert cluster.most_down == moves
 
 
+@pytest.mark.parametrize(("processors", "moves"), [(1, MOVES_MIN), (4, 4)])
+def test_a_large_node_does_not_speed_up_the_handovers_to_a_small_one(processors, moves):
+    placement = {"constraints": ["node.hostname!=large"]}
+    with FullNode(*services(20, placement=placement), other_cpus=processors) as cluster:
+        cluster.add(a_node("large", cpus=64))
+        cluster.empty(8)
+
+        assert cluster.most_down == moves
+
+
+def test_successors_do_not_pile_up_on_a_small_node_until_their_wait_ends():
+    placement = {"constraints": ["node.hostname!=large"]}
+    most_down = {}
+    for availability in (pb.NODE_AVAILABILITY_PAUSE, pb.NODE_AVAILABILITY_ACTIVE):
+        with FullNode(*services(60, "slow start", placement=placement)) as cluster:
+            cluster.add(a_node("large", cpus=64, availability=availability))
+            cluster.empty(300)
+            most_down[availability] = cluster.most_down
+
+    assert most_down[pb.NODE_AVAILABILITY_ACTIVE] == most_down[pb.NODE_AVAILABILITY_PAUSE]
+
+
 def test_a_task_stops_only_when_its_successor_is_prepared():
     with FullNode(service("web", "slow")) as cluster:
         cluster.empty(9)
