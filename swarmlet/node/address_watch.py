@@ -15,7 +15,7 @@ from dataclasses import replace
 import structlog
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.network.proxy.port_probes import is_here
+from swarmlet.network.proxy.port_probes import can_bind, is_here
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host.advertise import listen_address, with_current_address, with_data_path
 from swarmlet.node.state.directory import Membership, StateDir
@@ -55,6 +55,10 @@ async def with_start_address(membership: Membership, config: DaemonConfig) -> Me
     """
     current = with_current_address(membership, config)
     host = host_of(current.advertise_addr)
+    is_named = config.advertise_addr or current.chosen_beside is not None
+    if is_named and current.was_local and can_bind(host):
+        # With ip_nonlocal_bind, release 0.10 has recorded a router's address as the host's own.
+        current = replace(current, was_local=is_here(host))
     has_flag = (
         config.advertise_addr
         or current.chosen_interface

@@ -159,6 +159,16 @@ def is_here(address: str) -> bool:
     return True
 
 
+def can_bind(address: str) -> bool:
+    """Whether a socket can be bound to the address. With ip_nonlocal_bind, that holds for any."""
+    try:
+        with datagram_socket(address) as sock:
+            sock.bind((address, 0))
+    except OSError:
+        return False
+    return True
+
+
 def from_here(address: str) -> str:
     """Returns `address` if this host has it, or else 127.0.0.1, as behind a NAT router."""
     return address if is_here(address) else "127.0.0.1"

@@ -237,7 +237,9 @@ def _address_on_chosen_interface(membership: Membership) -> str:
     """Returns the advertise address, or its interface's new one if a command named that interface."""
     host, port = split_address(membership.advertise_addr)
     hosts = [ip for name, ip in _ipv4_addresses() if name == membership.chosen_interface]
-    return join_address(hosts[0], port) if hosts and host not in hosts else membership.advertise_addr
+    # A DHCP client may assign itself a link-local address while it has no lease.
+    new_host = next((ip for ip in hosts if not ipaddress.IPv4Address(ip).is_link_local), "")
+    return join_address(new_host, port) if new_host and host not in hosts else membership.advertise_addr
 
 
 def moved_to(membership: Membership, address: str) -> Membership:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from pyroute2 import IPRoute
 
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.network.netlink import namespaces
 from swarmlet.node import address_watch
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host.advertise import (
@@ -172,6 +175,7 @@ def test_a_listener_stays_on_the_host_when_a_routers_address_is_advertised() -> 
         ("eth1", ["10.0.0.8"], "10.0.0.8:2377"),
         ("eth1:2377", ["10.0.0.8"], "10.0.0.8:2377"),
         ("eth1", ["10.0.0.8", "10.0.0.1"], "10.0.0.1:2377"),
+        ("eth1", ["169.254.3.4"], "10.0.0.1:2377"),
         ("eth1", [], "10.0.0.1:2377"),
         ("10.0.0.1", ["10.0.0.8"], "10.0.0.1:2377"),
     ],
@@ -186,6 +190,26 @@ async def test_a_node_follows_the_interface_that_a_command_has_named(monkeypatch
 
     assert started.advertise_addr == expected
     assert started.chosen_interface == joined.chosen_interface
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
+@pytest.mark.parametrize("nonlocal_bind", [True, False])
+@pytest.mark.parametrize(("flag", "chosen_beside"), [("10.0.0.1", None), ("", "")])
+def test_an_address_that_was_only_bindable_is_not_missed(nonlocal_bind, flag, chosen_beside):
+    """With ip_nonlocal_bind, release 0.10 has recorded a router's address as the host's own."""
+    saved = replace(BEFORE, was_local=True, chosen_beside=chosen_beside)
+
+    def check():
+        with IPRoute() as kernel:
+            kernel.link("set", index=1, state="up")
+        Path("/proc/sys/net/ipv4/ip_nonlocal_bind").write_text(str(int(nonlocal_bind)))
+
+        started = asyncio.run(address_watch.with_start_address(saved, config(advertise=flag)))
+
+        swarm = SimpleNamespace(membership=started, manager=None)
+        assert address_watch._has_lost_address(swarm) is not nonlocal_bind
+
+    namespaces.scratch(check)
 
 
 async def test_an_only_manager_returns_to_an_address_that_was_missing_at_one_boot(monkeypatch):
