@@ -40,6 +40,12 @@ TOO_OLD = (
 )
 """What gRPC's UNIMPLEMENTED means between our own programs."""
 
+UNLOCK_KEY_NOT_STORED = (
+    "This manager has not stored the last change of the unlock key, perhaps because its disk is full. Until "
+    "it has, it needs the previous unlock key after a restart, if there was one."
+)
+"""Commands recognise this warning by its text."""
+
 SCHEDULES_PAUSED = (
     'This swarm was restored, and its schedules are paused until "swarmlet swarm resume": no backups, '
     "scheduled jobs, updates of followed images, certificate orders or notifications."

@@ -31,7 +31,7 @@ from swarmlet.api.errors import (
     UnknownOutcome,
 )
 from swarmlet.api.ids import new_id
-from swarmlet.api.wire import SCHEDULES_PAUSED
+from swarmlet.api.wire import SCHEDULES_PAUSED, UNLOCK_KEY_NOT_STORED
 from swarmlet.backups.dump_pipe import pipe_dump
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.keyring import SealBroken
@@ -242,6 +242,8 @@ class SwarmNode:
             response.schedules_paused = cluster.HasField("recovery")
             if response.schedules_paused:
                 response.warnings.append(SCHEDULES_PAUSED)
+            if not self.keystore.keys.is_followed(cluster.unlock_key, cluster.version.index):
+                response.warnings.append(UNLOCK_KEY_NOT_STORED)
             notifications = cluster.notifications
             response.notifies = bool(notifications.url)
             if notifications.error:
@@ -470,7 +472,8 @@ class SwarmNode:
             # The next manager on this node needs its ports and files.
             await run_to_completion(manager.stop())
             # A demoted manager keeps nothing of the cluster's secrets.
-            superseded = manager.raft.core.was_superseded
+            # An empty log, as after a restart, must not replace the one that was put aside before.
+            superseded = manager.raft.core.was_superseded and manager.raft.core.last_index > 1
             while True:
                 try:
                     await asyncio.to_thread(self.keystore.end_manager, keep_aside=superseded)

@@ -12,13 +12,14 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, Unavailable
+from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
+from swarmlet.api.wire import UNLOCK_KEY_NOT_STORED
 from swarmlet.node import swarm
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.daemon import Daemon
@@ -169,7 +170,7 @@ async def test_moving_a_superseded_raft_log_aside_is_retried_on_a_full_disk(
     async def done() -> None:
         return
 
-    raft = SimpleNamespace(core=SimpleNamespace(was_superseded=True))
+    raft = SimpleNamespace(core=SimpleNamespace(was_superseded=True, last_index=9))
     manager = cast(Manager, SimpleNamespace(run=done, stop=done, raft=raft))
     reported: list[str] = []
     role = SimpleNamespace(changing=asyncio.Lock(), manager_ended=lambda: reported.append("ended"))
@@ -326,3 +327,52 @@ async def test_a_stream_to_the_leader_outlasts_the_renewal_of_a_certificate(
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(asyncio.shield(stream.code()), 1)
         await cancel(following)
+
+
+@pytest.mark.integration
+async def test_a_superseded_manager_that_restarts_with_its_certificate_keeps_its_old_log(
+    tmp_path: Path, monkeypatch
+) -> None:
+    port, aside = free_port(), tmp_path / "b" / "raft.before"
+    async with running(tmp_path / "a", free_port()) as leader:
+        made = await leader.init(pb.SwarmInitRequest())
+        async with running(tmp_path / "b", port) as other:
+            token = made.manager_join_token
+            await other.join(pb.SwarmJoinRequest(remote_address=made.join_address, token=token))
+        await leader.init(pb.SwarmInitRequest(force_new_cluster=True))
+        monkeypatch.setattr(SwarmNode, "_prepare_role", AsyncMock(side_effect=OSError))
+        async with running(tmp_path / "b", port):
+            await until(aside.exists)
+        old_files = {path.name: path.read_bytes() for path in aside.iterdir()}
+        # The session tells of the new group before the leader refuses the join.
+        monkeypatch.setattr(SwarmNode, "_try_join", AsyncMock(side_effect=SwarmletError("no response")))
+
+        async with running(tmp_path / "b", port) as other:
+            await until(lambda: other.swarm.manager is None and not aside.with_name("raft").exists())
+
+        assert {path.name: path.read_bytes() for path in aside.iterdir()} == old_files
+
+
+@pytest.mark.integration
+async def test_a_manager_warns_until_it_has_stored_a_new_unlock_key(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("swarmlet.node.security.autolock.RETRY_SECONDS", 0.01)
+    async with running(tmp_path / "a", free_port()) as node:
+        await node.init(pb.SwarmInitRequest(auto_lock=True))
+
+        def warns() -> bool:
+            info = pb.SwarmInfoResponse()
+            node.swarm.fill_info(info)
+            return UNLOCK_KEY_NOT_STORED in info.warnings
+
+        assert not warns()
+        with monkeypatch.context() as full_disk:
+            write = Mock(side_effect=OSError("No space left on device"))
+            full_disk.setattr("swarmlet.node.state.keys.replace_file", write)
+            version = node.swarm.manager.store.view.cluster().version.index
+            await node.control().update_cluster(
+                pb.UpdateClusterRequest(version=version, rotate_unlock_key=True)
+            )
+            await until(lambda: write.called)
+
+            assert warns()
+        await until(lambda: not warns())

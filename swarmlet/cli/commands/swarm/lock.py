@@ -6,8 +6,9 @@ An unlock key is typed or piped, never an argument: every user of the machine ca
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
 UNLOCK_SECONDS = 60.0
 """A manager reads all of its state before it answers."""
 
+KEY_STORED_SECONDS = 2.0
+"""How long a manager gets to store a new unlock key before the command warns."""
+
+_POLL_SECONDS = 0.05
 _REFUSALS = ("INVALID_ARGUMENT", "FAILED_PRECONDITION")
 _KEY_NOT_SHOWN = (
     'the swarm may have an unlock key that was not shown: run "swarmlet swarm unlock-key" before a manager '
@@ -75,6 +80,8 @@ def unlock_key(options: GlobalOptions, quiet: bool, rotate: bool) -> None:
     click.echo(key if quiet else how_to_unlock(key))
     if rotate and not quiet:
         click.echo("\nKeep the old key too: a manager that has just stopped still needs it.", err=True)
+    if rotate:
+        warn_of_unstored_key(client)
 
 
 def warn_of_absent_managers(client: Client) -> None:
@@ -88,6 +95,27 @@ def warn_of_absent_managers(client: Client) -> None:
             'key. "swarmlet swarm unlock-key" shows it only until this change is made'
         )
         Warnings().give([warning], asks=True)
+
+
+def warn_of_unstored_key(client: Client) -> None:
+    """Warns of managers that cannot store a change of the unlock key. Call it after the new key is shown.
+
+    Only the connected manager tells whether it has stored it. Of the others, their disks' faults are known.
+    """
+    from swarmlet.api.wire import UNLOCK_KEY_NOT_STORED
+
+    # The change is made, so the command must not fail any more.
+    with suppress(CliError):
+        deadline = time.monotonic() + KEY_STORED_SECONDS
+        while UNLOCK_KEY_NOT_STORED in client.read(client.local.Info, pb.SwarmInfoRequest()).warnings:
+            if time.monotonic() >= deadline:
+                warn([UNLOCK_KEY_NOT_STORED], "WARNING: ")
+                break
+            time.sleep(_POLL_SECONDS)
+        for node in client.find(pb.Node):
+            if node.HasField("manager_status") and (fault := node.description.disk.fault):
+                name = node.description.hostname
+                warn([f"keep the previous unlock key: the disk of {name} is {fault}"], "WARNING: ")
 
 
 @contextmanager

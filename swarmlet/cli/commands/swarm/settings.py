@@ -16,6 +16,7 @@ from swarmlet.cli.commands.swarm.lock import (
     get_unlock_key,
     how_to_unlock,
     warn_of_absent_managers,
+    warn_of_unstored_key,
 )
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.values import (
@@ -189,6 +190,8 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
     elif given["autolock"]:
         # An earlier run may have been killed before it showed the key.
         click.echo('Autolock was on already: "swarmlet swarm unlock-key" shows the key.', err=True)
+    if given["autolock"] is False and was_locking:
+        warn_of_unstored_key(client)
 
 
 def _check_stored(cluster: pb.Cluster, given: dict[str, Any], *, url: str | None, login: bytes) -> None:

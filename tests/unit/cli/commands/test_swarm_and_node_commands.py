@@ -8,6 +8,7 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.wire import UNLOCK_KEY_NOT_STORED
 from swarmlet.cli.commands.swarm import lock
 from swarmlet.client import pb as pb_of_commands
 from swarmlet.client.errors import CliError
@@ -341,6 +342,24 @@ def test_the_key_of_a_manager_that_is_away_is_dropped_only_after_a_warning(clust
     assert f"keep the old unlock key: {away.description.hostname} cannot be reached" in declined.stderr
     assert declined.exit_code == 1 and not cluster.asked(pb.UpdateClusterRequest)
     assert cluster.run("swarm", *line.split(), input="y\n").exit_code == 0
+
+
+@pytest.mark.parametrize("line", ["update --autolock=false", "unlock-key --rotate -q"])
+@pytest.mark.parametrize("full_disk", ["", "here", "elsewhere"])
+def test_a_manager_that_cannot_store_the_new_key_is_warned_of(cluster, monkeypatch, line, full_disk):
+    monkeypatch.setattr(lock, "KEY_STORED_SECONDS", 0)
+    cluster.cluster.spec.encryption_config.auto_lock_managers = True
+    worker, manager = cluster.nodes
+    worker.description.disk.fault = "full"
+    if full_disk == "here":
+        cluster.info.warnings.append(UNLOCK_KEY_NOT_STORED)
+    elif full_disk:
+        manager.description.disk.fault = "full"
+
+    result = cluster.run("swarm", *line.split())
+
+    assert result.exit_code == 0 and result.stdout in ("SWMKEY-1-new\n", "Swarm updated.\n")
+    assert ("previous unlock key" in result.stderr) == bool(full_disk)
 
 
 def test_unlock_key_is_shown_and_rotated(cluster: FakeDaemon) -> None:
