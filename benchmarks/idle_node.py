@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.harness import Report, run
 from benchmarks.stock_kernel import run_inside
-from swarmlet.network.dataplane import REPAIR_SECONDS
+from swarmlet.network.threads import IDLE_SECONDS
 from tests.clusters.prerequisites import PeerMissing
 from tests.ipvs.qemu import why_not
 from tests.network.dataplane_host import dataplane_host, network, service, task
@@ -77,9 +77,11 @@ async def measure_inside(balancer: str) -> dict[str, dict[str, int]]:
             for host in hosts[len(node.containers) :]:
                 await node.start_container(100 + host, [1])
             await node.until_plugged()
+            # The first checks follow our own writes.
+            for _ in range(3):
+                await node.plane._reconciler.repair_changed()
             repairs = node.plane._background.spawn(node.plane._repair_loop())
-            # The first checks follow our own writes, and idle threads end.
-            await asyncio.sleep(4 * REPAIR_SECONDS)
+            await asyncio.sleep(IDLE_SECONDS)
             costs[f"{balancer}, {count} containers"] = await idle_minute()
             repairs.cancel()
     return costs
