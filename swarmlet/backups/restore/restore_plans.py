@@ -40,6 +40,7 @@ from swarmlet.rules.data.volumes import (
     describe_claimed,
     import_name,
     volume_argument,
+    volume_keys,
 )
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
@@ -122,9 +123,8 @@ def plan_restore(
         keys = _filled_together(view, service, key, snapshots)
     # A restore claims the volume, so that its tasks go to the restored data. But where each node has data of
     # its own, a claim would supersede that of all the others.
-    is_per_node = bool(snapshot.node or snapshot.dumped_on or origin) or _has_copies(
-        view, service, key, snapshot
-    )
+    had_copies = bool(snapshot.dumped_on) and service is not None and _is_for_several_replicas(service, key)
+    is_per_node = bool(snapshot.node or origin) or had_copies or _has_copies(view, service, key, snapshot)
     is_claimed = claim_of(view, key) is not None or not is_per_node
     _check_node_is_known(key, node, is_claimed=is_claimed)
     policy = (service or pb.Service()).spec.backup
@@ -354,6 +354,13 @@ def _has_copies(
         return _is_global(service)
     replicas = (task for task in users_of(view, key) if task.service_id == service.id and not task.one_off)
     return len({task.node_id for task in replicas if is_desired(task) and task.node_id}) > 1
+
+
+def _is_for_several_replicas(service: pb.Service, key: VolumeKey) -> bool:
+    """Whether a claim of the volume would bind several replicas, or may once a stopped service starts."""
+    placement = service.spec.task_template.placement
+    is_shared = all(key in volume_keys(model_task(service, (slot, "")), placement) for slot in (1, 2))
+    return is_shared and service.spec.mode.replicated.replicas != 1
 
 
 def _check_node_is_known(key: VolumeKey, node: pb.Node | None, *, is_claimed: bool) -> None:

@@ -55,6 +55,7 @@ from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
 from swarmlet.rules.data.backup_coverage import inner_volumes
 from swarmlet.rules.data.volumes import VolumeKey, import_name, is_moving, is_path, local_mounts
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, users_of
@@ -138,6 +139,10 @@ class Restores:
         view = self.store.view
         nodes = sorted(candidates(view, key), key=lambda node: (home is None or node.id != home.id, node.id))
         plan = replace(plan_restore(view, key, snapshot, nodes[0], "", snapshots), suffix=SCRATCH_SUFFIX)
+        if snapshot.kind == DUMP and plan.service is not None:
+            # The task that loads it has the service's secrets, and does not check the constraints itself.
+            constraints = plan.service.spec.task_template.placement.constraints
+            nodes = [node for node in nodes if node_matches(constraints, node)]
         # Nobody waits for a rehearsal, so it leaves the services more of their disk.
         needed_bytes = max(await self._needed_bytes(plan), 2 * snapshot.size_bytes + SPARE_BYTES)
         unnamed: set[str] = set()

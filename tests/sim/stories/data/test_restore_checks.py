@@ -7,6 +7,7 @@ from unittest import mock
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.backups.restore.volume_restores import Restores
 from swarmlet.backups.scheduled import runner
 from tests.sim.harness.data_histories import repository
 from tests.sim.harness.data_histories.swarm import (
@@ -190,3 +191,54 @@ async def test_a_backup_is_retried_until_its_volume_exists(swarm):
         await asyncio.sleep(15)
 
     assert len(swarm.repository.saved) == 1
+
+
+@story(with_backups)
+async def test_a_dump_from_a_time_with_several_copies_is_restored_for_the_only_replica(swarm):
+    await swarm.run(f"{CREATE} --name db --replicas 3 {DATA} {DUMPS} ok:1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now db", "service scale db=1")
+    swarm.write("db", "data", b"present")
+
+    await swarm.run("volume restore data")
+
+    assert swarm.read("db", "data") == [b"saved"]
+
+
+@story(with_backups)
+async def test_a_replica_s_own_volume_is_restored_although_each_node_has_a_copy_of_another(swarm):
+    mounts = "--mount 'source=data-{{.Task.Slot}},target=/data' --mount source=certs,target=/certs,readonly"
+    await swarm.run(f"{CREATE} --name db --replicas 2 {mounts} {DUMPS} ok:1")
+    (node,) = (task.node_id for task in swarm.operator.running() if task.slot == 1)
+    swarm.volumes(node)["data-1"].data = b"saved"
+    await swarm.run("backup now db")
+    swarm.volumes(node)["data-1"].data = b"present"
+
+    await swarm.run("volume restore data-1")
+
+    assert (swarm.volumes(node)["data-1"].data, node in swarm.nodes("db")) == (b"saved", True)
+
+
+@story(with_backups)
+async def test_a_restore_does_not_gather_replicas_that_are_stopped_on_one_copy(swarm):
+    await swarm.run(f"{CREATE} --name db --replicas 3 {DATA} {DUMPS} ok:1", "backup now db")
+
+    await swarm.run("service scale db=0", "volume restore --node w0 data", "service scale db=3")
+
+    assert sorted(swarm.nodes("db")) == ["w0", "w1", "w2"]
+
+
+@story(with_backups)
+async def test_a_restore_test_loads_no_dump_on_a_node_that_the_service_must_avoid(swarm):
+    await swarm.run(f"{CREATE} --name db --mode global --constraint node.hostname==w1 {DATA} {DUMPS} ok:1")
+    await swarm.run("backup now db")
+    inspect = Restores._inspect
+
+    async def inspect_with_full_disk(restores, node_id, name):
+        return pb.VolumeFacts() if node_id == "w1" else await inspect(restores, node_id, name)
+
+    with mock.patch.object(Restores, "_inspect", inspect_with_full_disk):
+        await swarm.operator.run("backup verify db")
+
+    assert not swarm.repository.read
+    await swarm.run("backup verify db")
