@@ -82,7 +82,7 @@ class Operations:
         self._now = now
 
     async def back_up_service(
-        self, service: pb.Service, queued_at: datetime, deadline: datetime, saved: SavedCopies
+        self, service: pb.Service, waiting_since: datetime, deadline: datetime, saved: SavedCopies
     ) -> Outcome:
         """Backs up the service's dump or volumes.
 
@@ -92,7 +92,7 @@ class Operations:
         await self._until_settled(service)
         misplaced = await self._restores.misplaced_data(service)
         # What can be saved is still worth having.
-        outcome = await self._back_up_data(service, queued_at, deadline, saved)
+        outcome = await self._back_up_data(service, waiting_since, deadline, saved)
         if misplaced:
             raise FailedPrecondition(f"it could not be restored: {misplaced[0]}{_MOVE_ADVICE}")
         return outcome
@@ -126,7 +126,7 @@ class Operations:
         return Outcome(size_bytes, summary=f"{summary}; {caveat}" if caveat else summary)
 
     async def _back_up_data(
-        self, service: pb.Service, queued_at: datetime, deadline: datetime, saved: SavedCopies
+        self, service: pb.Service, waiting_since: datetime, deadline: datetime, saved: SavedCopies
     ) -> Outcome:
         """Backs up the service's dump, or else its volumes, for which its policy may stop it first."""
         if dump_command(service.spec.backup):
@@ -142,7 +142,7 @@ class Operations:
             # Pulls the image and tries the repository while the service still runs.
             for node_id in dict.fromkeys(copy.node_id for copy in copies):
                 await self._run(["cat", "config"], node_id=node_id, creates_repository=True)
-            await stop_service(self._store, service.id, queued_at, deadline, self._now)
+            await stop_service(self._store, service.id, waiting_since, deadline, self._now)
         size_bytes = 0
         errors: list[FailedPrecondition] = []
         for copy in sorted(copies, key=lambda copy: (copy.key, copy.node_id) in saved):

@@ -67,6 +67,8 @@ class BackupRunner:
         self._now = now
         self._retries: dict[tuple[str, int, int], SavedCopies] = {}
         """What the failed attempts of a run have saved, by `_run_key` of its queued retry."""
+        self._waiting_since: dict[str, datetime] = {}
+        """When each queued job first had to wait for an update. Its time behind other jobs does not count."""
 
     async def run(self) -> None:
         """Requeues interrupted jobs, then runs queued jobs one at a time until cancelled.
@@ -92,6 +94,9 @@ class BackupRunner:
         with self._store.watching(_concerns_backups) as watcher:
             while True:
                 queued = [job for job in self._jobs() if job.status.HasField("queued_at")]
+                self._waiting_since = {
+                    job.key: since for job in queued if (since := self._waiting_since.get(job.key))
+                }
                 runnable = [job for job in queued if not self._awaits_update(job)]
                 job = min(runnable, key=partial(_place_in_queue, self._now()), default=None)
                 wait_seconds = WAIT_SECONDS_MAX if len(runnable) < len(queued) else None
@@ -105,8 +110,10 @@ class BackupRunner:
 
     def _awaits_update(self, job: BackupJob) -> bool:
         """Whether the queued job lets others pass, because it would stop a service that is being updated."""
-        service = self._store.view.services.get(job.key) or pb.Service()
-        return awaits_update(service, job.status.queued_at.ToDatetime(UTC), self._now())
+        since = self._waiting_since.get(job.key, self._now())
+        if has_to_wait := awaits_update(self._store.view, job.key, since, self._now()):
+            self._waiting_since[job.key] = since
+        return has_to_wait
 
     async def _run_job(self, job: BackupJob) -> None:
         """Records the job's start, runs it until it ends or is removed, and records the outcome."""
@@ -114,9 +121,11 @@ class BackupRunner:
         repository = repository_of(self._store.view).repository
         await self._store.update(partial(_record_start, job.key, started_at))
         saved = self._retries.pop(_run_key(job), set())
-        finished = (await first_of(self._execute(job, queued_at, saved), self._until_removed(job.key)))[0]
+        waiting_since = self._waiting_since.pop(job.key, started_at)
+        finished = (await first_of(self._execute(job, waiting_since, saved), self._until_removed(job.key)))[0]
         outcome = finished.result()
         if isinstance(outcome, UpdateInProgress):
+            self._waiting_since[job.key] = waiting_since
             await self._store.update(partial(_requeue, job.key, queued_at))
             return
         if isinstance(outcome, SwarmletError):
@@ -139,7 +148,7 @@ class BackupRunner:
             self._retries[_run_key(job)] = saved
 
     async def _execute(
-        self, job: BackupJob, queued_at: datetime, saved: SavedCopies
+        self, job: BackupJob, waiting_since: datetime, saved: SavedCopies
     ) -> Outcome | SwarmletError:
         """Runs the job's operation with its timeout. Returns the outcome or the error."""
         service = self._store.view.services.get(service_id_of(job.key)) or pb.Service()
@@ -154,7 +163,7 @@ class BackupRunner:
                     return await self._operations.rehearse(service)
                 if job.service:
                     return await self._operations.back_up_service(
-                        service, queued_at, self._now() + timeout, saved
+                        service, waiting_since, self._now() + timeout, saved
                     )
                 operations = self._operations
                 run = {STATE: operations.back_up_state, PRUNE: operations.prune, CHECK: operations.check}

@@ -13,12 +13,14 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_terminal
 from swarmlet.backups.state import editing_status
 from swarmlet.control.agents import TransientError
 from swarmlet.manager.volumes.stopping import stop_users
 from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.tasks.slot_tasks import reached_running_at
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 
@@ -32,12 +34,13 @@ class UpdateInProgress(FailedPrecondition):
     """An update has begun since the backup did, so the backup has to return to the queue."""
 
 
-def awaits_update(service: pb.Service, queued_at: datetime, now: datetime) -> bool:
-    """Whether the service's backup, which was queued at that time, still waits for a rolling update.
+def awaits_update(view: Tables, service_id: str, waiting_since: datetime, now: datetime) -> bool:
+    """Whether the service's backup, whose turn came at that time, still waits for a rolling update.
 
     A paused or held update waits for a user, so no backup waits for it. One that is stuck delays only the
-    backups at its beginning.
+    backups at its beginning, and those that would stop a task in its monitor time.
     """
+    service = view.services.get(service_id) or pb.Service()
     spec, status = service.spec, service.update_status
     if status.state == pb.UPDATE_STATE_UPDATING:
         config = spec.update_config
@@ -45,19 +48,27 @@ def awaits_update(service: pb.Service, queued_at: datetime, now: datetime) -> bo
         config = spec.rollback_config
     else:
         return False
-    wait = UPDATE_WAIT + timedelta(microseconds=config.monitor_ns // 1_000)
-    until = min(queued_at, status.started_at.ToDatetime(UTC)) + wait
+    monitor_ns = config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS
+    monitor = timedelta(microseconds=monitor_ns // 1_000)
+    wait = UPDATE_WAIT + monitor
+    ready_times = map(reached_running_at, filter(is_desired, view.tasks.find("service", service_id)))
+    if any(now < ready_at + monitor for ready_at in ready_times if ready_at):
+        # A task that has started just before the end of the usual wait needs its whole monitor time too.
+        wait += monitor
+        until = waiting_since + wait
+    else:
+        until = min(waiting_since, status.started_at.ToDatetime(UTC)) + wait
     # A time further ahead is from a leader whose clock was wrong.
     return spec.backup.stop and now < until <= now + wait
 
 
 async def stop_service(
-    store: Store, service_id: str, queued_at: datetime, deadline: datetime, now: Callable[[], datetime]
+    store: Store, service_id: str, waiting_since: datetime, deadline: datetime, now: Callable[[], datetime]
 ) -> None:
     """Stops the service's tasks until the deadline, and waits for their end. Raises FailedPrecondition."""
 
     def mark_stopped(tx: Transaction) -> None:
-        if awaits_update(tx.get(pb.Service, service_id) or pb.Service(), queued_at, now()):
+        if awaits_update(tx.view, service_id, waiting_since, now()):
             raise UpdateInProgress("the service is being updated")
         for task in filter(is_desired, tx.view.tasks.find("one_off", service_id)):
             if task.one_off == pb.ONE_OFF_PRE_START:

@@ -113,3 +113,48 @@ async def test_a_migration_that_outlasts_the_wait_fails_the_backup_which_is_retr
         await asyncio.sleep(80)
 
     assert len(swarm.repository.saved) == 1
+
+
+@story(with_backups)
+async def test_a_backup_does_not_hide_the_late_crash_of_a_release_whose_task_has_started_late(swarm):
+    await swarm.run(APP)
+    with mock.patch.object(repository, "TRANSFER_SECONDS", 60):
+        await swarm.run("backup now --detach app")
+        await asyncio.sleep(5)
+    await swarm.run(LATE_RELEASE)
+    await asyncio.sleep(70)
+    assert [task.spec.container_spec.image for task in swarm.operator.running()] == ["late:1"]
+
+    with mock.patch.object(stopping, "UPDATE_WAIT", timedelta(seconds=5)):
+        await swarm.run("backup now app")
+    await asyncio.sleep(30)
+
+    assert state(swarm) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
+@story(with_backups)
+async def test_a_backup_that_was_long_behind_another_does_not_hide_the_late_crash_of_a_release(swarm):
+    await swarm.run(APP, f"{CREATE} --name web --pin-volumes {UPLOADS} {YEARLY} ok:1")
+    with mock.patch.object(repository, "TRANSFER_SECONDS", 90):
+        await swarm.run("backup now --detach web", "backup now --detach app")
+        await asyncio.sleep(75)
+
+    with mock.patch.object(stopping, "UPDATE_WAIT", timedelta(seconds=5)):
+        await swarm.run(LATE_RELEASE)
+        await asyncio.sleep(75)
+
+    assert state(swarm) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
+@story(with_backups)
+async def test_a_service_that_is_updated_all_the_time_is_backed_up(swarm):
+    await swarm.run(APP)
+
+    with mock.patch.object(stopping, "UPDATE_WAIT", timedelta(seconds=5)):
+        for release in range(2, 11):
+            await swarm.run(f"{UPDATE} --detach --update-monitor 20s --image ok:{release} app")
+            if release == 2:
+                await swarm.run("backup now --detach app")
+            await asyncio.sleep(10)
+
+    assert len(swarm.repository.saved) == 1
