@@ -13,7 +13,7 @@ with `--kind operator` one of an operator's commands for a stack or a Compose
 project (only the latter: `--kind project`), with `--kind all` (the default) one of these
 by turns. With `--kind history`, a seed gives a service or a project a past of ordinary acts,
 and the totals say how often each act and each check ran. `--kind data` does the same with
-backups, restores and moves.
+backups, restores and moves, and `--kind spread` with zones, reservations and failing replicas.
 
 Prints a line per violating seed with the command that replays it, then totals.
 Of the schedules that violate the same, the first is made as small as it can be and kept in

@@ -30,6 +30,7 @@ from tests.sim.harness.histories.operator import HistoryOperator
 from tests.sim.harness.runs.operatorruns import OperatorRun
 from tests.sim.harness.runs.operatorschedule import weighted
 from tests.sim.harness.runs.schedule import Schedule, Step
+from tests.sim.harness.spread.histories import replicas_are_spread
 
 LENGTHS = (4, 5, 5, 6, 6, 7, 8, 10, 14)
 """How many acts follow the first deployment. Most faults need few, and each takes 0.2 s."""
@@ -200,7 +201,7 @@ class HistoryRun(DrawnRun):
         if not operator.files:
             return
         await self._settle()
-        for check in CHECKS:
+        for check in (*CHECKS, replicas_are_spread):
             for is_kept, details in check(record):
                 self._judge(check.__name__, is_kept, details)
         operator.past.add(record)

@@ -33,6 +33,7 @@ from tests.sim.harness.runs.projectschedule import project_schedule
 from tests.sim.harness.runs.raftruns import play_raft, raft_schedule, weak_power_schedule
 from tests.sim.harness.runs.raftweather import play_weather, weather_schedule
 from tests.sim.harness.runs.schedule import Schedule
+from tests.sim.harness.spread.run import SpreadRun, spread_schedule
 from tests.sim.harness.transactions.run import play_transactions, transaction_schedule
 from tests.sim.harness.world.clock import run_virtually
 
@@ -51,6 +52,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "project": project_schedule,
     "history": history_schedule,
     "data": data_schedule,
+    "spread": spread_schedule,
 }
 MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator", "gaps", "weather", "placement")
 """The kinds of a search of all kinds, by turns."""
@@ -95,6 +97,7 @@ def play(schedule: Schedule) -> Outcome:
             "project": _play_operator,
             "history": _play_history,
             "data": _play_history,
+            "spread": _play_history,
         }
         return players.get(schedule.kind, _play_raft)(schedule)
 
@@ -159,7 +162,7 @@ def _play_operator(schedule: Schedule) -> Outcome:
 
 
 def _play_history(schedule: Schedule) -> Outcome:
-    new_run = DataRun if schedule.kind == "data" else HistoryRun
+    new_run = {"data": DataRun, "spread": SpreadRun}.get(schedule.kind, HistoryRun)
     run = run_virtually(new_run(schedule).go)
     return replace(_outcome_of(run), counts=run.counts, played=run.played)
 

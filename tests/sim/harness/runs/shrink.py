@@ -37,7 +37,7 @@ class Shrinking:
         """Returns the smallest schedule found that causes the same violation."""
         for _ in range(ROUNDS_MAX):
             before = self.smallest
-            if before.kind in ("history", "data"):
+            if before.kind in ("history", "data", "spread"):
                 # It ends with its violation, its steps have no times, and its settings name the hosts.
                 self._drop(lambda step, last=before.steps[-1]: step is not last and step.act != "create")
             else:
