@@ -1,9 +1,11 @@
 """Failure detection: marks a node Down after its heartbeat timeout, and Ready when heartbeats resume.
 
+One rule decides: a node is Down once it has been silent for its grace period, and for the time that it has
+requested if it has announced the restart of its daemon. Only the last sign of life is kept, never a deadline.
+
 Owned by the dispatcher, which reports every message from a node; writes `Node.status`. Only the leader runs
-it. When a manager begins to lead, every node has the full grace period to reconnect. A node that has
-announced the restart of its daemon gets the time that it requested, anew from each leader. When most nodes
-miss heartbeats together, the leader suspects its own link, and extends their deadlines.
+it. When a manager begins to lead, the silence of every node begins anew. When most nodes miss heartbeats
+together, the leader suspects its own link, and extends their grace periods.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 import structlog
@@ -51,7 +54,8 @@ RETRY_SECONDS = 0.5
 REASON_LENGTH_MAX = 1_000
 """The length to which a node's reason for not being ready is truncated."""
 CERTIFICATES_SECONDS = 30.0
-_IDLE_SECONDS = 3600.0
+CHECK_SECONDS_MAX = 2.0
+"""The longest pause between two checks for silent nodes, so that a shorter heartbeat period soon applies."""
 POLL_SECONDS = 0.05
 _LATE_SECONDS = 0.005
 """A timer that is later than this shows that the event loop is busy."""
@@ -60,8 +64,16 @@ SOURCE_ADDRESSES_MAX = 4
 log = structlog.get_logger(__name__)
 
 
+@dataclass(slots=True)
+class _Contact:
+    """A node's last sign of life, and how long it may be silent after that unless it is restarting."""
+
+    at: float
+    grace_seconds: float
+
+
 class Liveness:
-    """Tracks each node's heartbeat deadline. Time in which the event loop was stalled does not count."""
+    """Tracks how long each node has been silent. Time in which the event loop was stalled does not count."""
 
     def __init__(
         self, store: Store, *, now: Callable[[], datetime], period_seconds: Callable[[], float]
@@ -70,22 +82,20 @@ class Liveness:
         self._now = now
         self._period_seconds = period_seconds
         self._clock = _PauseAwareClock()
-        self._deadlines: dict[str, float] = {}
-        self._restarting: set[str] = set()
-        """Nodes whose deadline is the end of their restart's grace period."""
+        self._contacts: dict[str, _Contact] = {}
+        """Of all nodes that are not DOWN."""
         self._heard: set[str] = set()
         """Nodes that have given a sign of life since this manager began to lead."""
         self._reports_due: dict[str, float] = {}
         """Maps each node that registered with this leader to when its stored task states count as current."""
         self._suspects_own_link = False
-        self._excused: dict[str, datetime] = {}
-        """The last heartbeat of each node whose deadline was extended because most nodes missed theirs."""
+        self._excused: set[str] = set()
+        """The nodes whose grace period was extended because most nodes missed their heartbeats."""
         self._gaps: dict[str, pb.NodeGap] = {}
         """The outages of nodes that returned within an extended deadline, for `register` to store."""
         self._answering: Counter[str] = Counter()
         # A node must not be marked DOWN and READY at the same time.
         self._locks = Locks()
-        self._wake = asyncio.Event()
         self.time = self._clock.time
         self.first_deadline = 0.0
         """The deadline for nodes to connect to this leader for the first time."""
@@ -108,19 +118,15 @@ class Liveness:
         if any(map(restart_grace_seconds, self._store.view.nodes.find("manager", True))):
             grace_seconds = max(grace_seconds, AFTER_RESTART_SECONDS)
         self.first_deadline = at + grace_seconds
-        self._deadlines.clear()
-        self._restarting.clear()
         self._excused.clear()
         self._gaps.clear()
-        for node in self._store.view.nodes:
-            if node.status.state != pb.NODE_STATE_DOWN:
-                self._deadlines[node.id] = self.first_deadline
-        self._wake.set()
+        nodes = (node for node in self._store.view.nodes if node.status.state != pb.NODE_STATE_DOWN)
+        self._contacts = {node.id: _Contact(at, grace_seconds) for node in nodes}
 
     @property
     def node_ids(self) -> set[str]:
         """All nodes that are not DOWN; also some that were removed."""
-        return set(self._deadlines)
+        return set(self._contacts)
 
     def has_reported(self, node_id: str) -> bool:
         """Whether the node is in touch with this leader, and has had the time to report tasks that ended."""
@@ -128,20 +134,16 @@ class Liveness:
 
     def record_heartbeat(self, node_id: str, period_seconds: float) -> None:
         """Records a sign of life from the node, which will give the next within `period_seconds`."""
-        has_long_deadline = node_id in self._restarting or node_id in self._excused
-        is_watched = node_id in self._deadlines and not has_long_deadline
-        self._restarting.discard(node_id)
         self._heard.add(node_id)
-        if (silent_since := self._excused.pop(node_id, None)) is not None:
-            self._gaps[node_id] = _gap(silent_since, self._now())
+        if node_id in self._excused:
+            self._excused.remove(node_id)
+            self._gaps[node_id] = _gap(self._last_heard(node_id), self._now())
             self._end_suspicion()
-        self._deadlines[node_id] = self._clock.time() + MISSED_PERIODS * period_seconds
-        if not is_watched:
-            self._wake.set()
+        self._contacts[node_id] = _Contact(self._clock.time(), MISSED_PERIODS * period_seconds)
 
     def extend(self, node_id: str) -> None:
         """Renews the node's heartbeat deadline after contact outside a session. A DOWN node stays DOWN."""
-        if node_id in self._deadlines:
+        if node_id in self._contacts:
             self.record_heartbeat(node_id, self._period_seconds())
 
     @contextmanager
@@ -158,11 +160,10 @@ class Liveness:
 
     def removed(self, node_id: str) -> None:
         """Forgets a node that was removed from the cluster, or is DOWN."""
-        self._deadlines.pop(node_id, None)
-        self._restarting.discard(node_id)
+        self._contacts.pop(node_id, None)
         self._heard.discard(node_id)
         self._reports_due.pop(node_id, None)
-        self._excused.pop(node_id, None)
+        self._excused.discard(node_id)
         self._gaps.pop(node_id, None)
 
     async def register(
@@ -228,33 +229,47 @@ class Liveness:
                 await self._store.batch(functools.partial(_set_expired, node_id, now) for node_id in expired)
 
     async def _watch_deadlines(self) -> None:
-        """Sleeps until the next heartbeat deadline and expires the late nodes, until cancelled."""
+        """Expires the late nodes at the next heartbeat deadline, and periodically, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            left_seconds = min(self._deadlines.values(), default=math.inf) - self._clock.time()
-            due = loop.time() + min(left_seconds, _IDLE_SECONDS)
-            try:
-                async with asyncio.timeout_at(due):
-                    await self._wake.wait()
-                self._wake.clear()
-                continue
-            except TimeoutError:
-                pass
+            # A deadline that is set during the pause is three periods away, so the next check is in time.
+            pause_end = self._clock.time() + min(2 * self._period_seconds(), CHECK_SECONDS_MAX)
+            next_check = min(map(self._deadline, self._late_at(pause_end)), default=pause_end)
+            pause_seconds = max(next_check - self._clock.time(), 0)
+            due = loop.time() + pause_seconds
+            await asyncio.sleep(pause_seconds)
             if loop.time() - due > self._period_seconds():
                 # The nodes have lost their sessions meanwhile, and come back one after the other.
                 log.warning("the dispatcher was delayed; nodes get their full grace period again")
                 self._restart_deadlines()
                 continue
-            at = self._clock.time()
-            # A delayed event loop runs timers first. Let it read the heartbeats that have already arrived.
-            await asyncio.sleep(READING_SECONDS)
-            await self._expire(at)
+            if next_check < pause_end:
+                at = self._clock.time()
+                # A delayed event loop runs timers first. Let it read the heartbeats that have arrived.
+                await asyncio.sleep(READING_SECONDS)
+                await self._expire(at)
+
+    def _deadline(self, node_id: str) -> float:
+        """Returns when the node is Down unless it gives a sign of life; never, if it is not watched."""
+        contact, node = self._contacts.get(node_id), self._store.view.nodes.get(node_id)
+        if contact is None:
+            return math.inf
+        return contact.at + max(contact.grace_seconds, 0 if node is None else restart_grace_seconds(node))
+
+    def _late_at(self, at: float) -> list[str]:
+        """Returns the ids of the nodes whose deadline is not after `at`."""
+        # The first comparison spares most nodes the lookup in the store.
+        return [
+            node_id
+            for node_id, contact in self._contacts.items()
+            if contact.at + contact.grace_seconds <= at and self._deadline(node_id) <= at
+        ]
 
     async def _expire(self, at: float) -> None:
         """Expires the nodes whose deadline is not after `at`, unless most nodes miss heartbeats."""
         for node_id in self._answering:
             self.extend(node_id)
-        late = [node_id for node_id, deadline in self._deadlines.items() if deadline <= at]
+        late = self._late_at(at)
         if any(node_id not in self._excused for node_id in late):
             self._excuse_if_most_are_silent(at)
         await asyncio.gather(*(self._expire_node(node_id) for node_id in late))
@@ -265,7 +280,7 @@ class Liveness:
         Nodes that never reached this leader are no evidence against its link: after a restore, all are gone.
         """
         extension_seconds = MOST_SILENT_SECONDS - self.grace_seconds
-        nodes = filter(None, map(self._store.view.nodes.get, self._deadlines))
+        nodes = filter(None, map(self._store.view.nodes.get, self._contacts))
         expected = [node.id for node in nodes if not restart_grace_seconds(node)]
         # Heartbeats are staggered, so nodes that were cut off together have deadlines up to a period apart.
         overdue = at + self.grace_seconds / 2
@@ -273,7 +288,7 @@ class Liveness:
         silent = [
             candidate_id
             for candidate_id in heard
-            if candidate_id in self._excused or self._deadlines[candidate_id] <= overdue
+            if candidate_id in self._excused or self._deadline(candidate_id) <= overdue
         ]
         are_most_silent = len(silent) >= 2 and 2 * len(silent) > len(expected)
         if extension_seconds <= 0 or not are_most_silent:
@@ -281,8 +296,8 @@ class Liveness:
         self._suspects_own_link = True
         for node_id in silent:
             if node_id not in self._excused:
-                self._excused[node_id] = self._last_heard(node_id)
-                self._deadlines[node_id] += extension_seconds
+                self._excused.add(node_id)
+                self._contacts[node_id].grace_seconds += extension_seconds
         log.warning(
             "most nodes are silent; this manager suspects its own link, and waits before it marks them down",
             silent=len(silent),
@@ -300,27 +315,20 @@ class Liveness:
         self._suspects_own_link = False
         # A connection attempt that began during the network partition has to time out first.
         seconds = 2 * self.grace_seconds + RETURN_SECONDS * len(self._excused)
-        for node_id in self._excused:
-            self._deadlines[node_id] = min(self._deadlines[node_id], self._clock.time() + seconds)
+        for contact in map(self._contacts.__getitem__, self._excused):
+            contact.grace_seconds = min(contact.grace_seconds, self._clock.time() - contact.at + seconds)
 
     def _last_heard(self, node_id: str) -> datetime:
-        """When a node that is not restarting gave its last sign of life, or this manager began to lead."""
-        if node_id in self._excused:
-            return self._excused[node_id]
-        left_seconds = self._deadlines[node_id] - self._clock.time()
-        return self._now() - timedelta(seconds=self.grace_seconds - left_seconds)
+        """When the node gave its last sign of life, or this manager began to lead."""
+        return self._now() - timedelta(seconds=self._clock.time() - self._contacts[node_id].at)
 
     async def _expire_node(self, node_id: str) -> None:
-        """Marks an overdue node DOWN, or first extends its deadline if it has announced a restart."""
+        """Marks a node DOWN if it is still overdue."""
         async with self._locks[node_id]:
-            if self._deadlines.get(node_id, math.inf) > self._clock.time():
+            if self._deadline(node_id) > self._clock.time():
                 return
             node = self._store.view.nodes.get(node_id) or pb.Node()
             grace_seconds = restart_grace_seconds(node)
-            if grace_seconds and node_id not in self._restarting:
-                self._restarting.add(node_id)
-                self._deadlines[node_id] += grace_seconds - self.grace_seconds
-                return
             reason = NOT_RESTARTED if grace_seconds else HEARTBEAT_FAILURE
             cause = pb.DOWN_CAUSE_NOT_RESTARTED if grace_seconds else pb.DOWN_CAUSE_HEARTBEAT_FAILURE
             silent_since = None if grace_seconds else self._last_heard(node_id)
@@ -330,7 +338,9 @@ class Liveness:
                 )
             except SwarmletError as error:
                 log.warning("could not store that a node is down", node=node_id, error=str(error))
-                self._deadlines[node_id] = self._clock.time() + RETRY_SECONDS
+                if (contact := self._contacts.get(node_id)) is not None:
+                    retry_seconds = self._clock.time() - contact.at + RETRY_SECONDS
+                    contact.grace_seconds = max(contact.grace_seconds, retry_seconds)
                 return
             self.removed(node_id)
         log.warning("node is down", node=node_id, hostname=node.description.hostname, reason=reason)
