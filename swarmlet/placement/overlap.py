@@ -9,6 +9,7 @@ The manual prints the result as a table, in docs/reference/services.md.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import timedelta
 from enum import Enum, auto
 
 from swarmlet.api import pb
@@ -23,6 +24,8 @@ from swarmlet.store.tables import Tables, data_of, volumes_of
 from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned, unnamed_data
 
 HAS_DATA = "it writes to a volume or a bind mount"
+STAND_IN_DELAY = timedelta(seconds=30)
+"""How long a node is down before a task that must not run twice starts elsewhere. Docker takes up to 20 s."""
 
 
 class Act(Enum):

@@ -96,7 +96,9 @@ class Allocator:
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         match key:
             case ("service", str(service_id)):
-                return ReconcilePlan(_plan_service(view, service_id, now))
+                plan = ReconcilePlan()
+                plan.edits += _plan_service(view, service_id, now, plan)
+                return plan
             case ("network", str(network_id)):
                 return _plan_network(view, network_id)
             case ("node", str(node_id)):
@@ -185,21 +187,21 @@ def _keys_of_network(change: ObjectChange, network: pb.Network) -> Iterator[Key]
         yield "users", network.id
 
 
-def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
+def _plan_service(view: Tables, service_id: str, now: datetime, plan: ReconcilePlan) -> list[Edit]:
     """Returns the edits that allocate the service's ports and virtual IPs or, after that, its NEW tasks."""
     service = view.services.get(service_id) or _placeholder_service(service_id)
     if service is None:
         return []
     waiting = _new_tasks(view, service.id)
     if is_allocated(view, service):
-        return _plan_tasks(view, waiting, now)
+        return _plan_tasks(view, waiting, now, plan)
     try:
         assigned_ports(service, competitors(view, service))
         check_virtual_ips(view, service)
     except AllocationError as failure:
         earlier = [task for task in waiting if is_allocated_for(view, service, task)]
         blocked = [task for task in waiting if not is_allocated_for(view, service, task)]
-        return [*_plan_tasks(view, earlier, now), *_plan_failure(view, failure, blocked, now)]
+        return [*_plan_tasks(view, earlier, now, plan), *_plan_failure(view, failure, blocked, now, plan)]
     cleared = [_set_task_error(task.id, "") for task in waiting if task.status.err]
     return [_allocate_service(service.id), *cleared]
 
@@ -209,7 +211,7 @@ def _placeholder_service(service_id: str) -> pb.Service | None:
     return pb.Service(id=service_id) if needs_no_service(service_id) else None
 
 
-def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime) -> list[Edit]:
+def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime, plan: ReconcilePlan) -> list[Edit]:
     """Returns the edits that allocate the waiting tasks of one service.
 
     Tasks of the same revision need the same networks, but a one-off task may have its own.
@@ -222,18 +224,18 @@ def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime) -> list
         try:
             check_networks(view, tasks[0])
         except AllocationError as failure:
-            edits += _plan_failure(view, failure, tasks, now)
+            edits += _plan_failure(view, failure, tasks, now, plan)
         else:
             edits += (_allocate_task(task.id, now) for task in tasks)
     return edits
 
 
 def _plan_failure(
-    view: Tables, failure: AllocationError, waiting: list[pb.Task], now: datetime
+    view: Tables, failure: AllocationError, waiting: list[pb.Task], now: datetime, plan: ReconcilePlan
 ) -> list[Edit]:
     """Returns edits that reclaim addresses of lost tasks, or else set the error of the waiting tasks."""
     error = str(failure)
-    reclaimed = lost_tasks.reclaim(view, failure, len(waiting), now)
+    reclaimed = lost_tasks.reclaim(view, failure, len(waiting), now, plan)
     return reclaimed or [_set_task_error(task.id, error) for task in waiting if task.status.err != error]
 
 

@@ -2,6 +2,9 @@
 
 A node that is only cut off still runs these tasks. So their addresses are the last to be used again, and no
 more of them are reclaimed than are needed. The tasks become Orphaned, as they would after a day.
+
+A task that must not run twice keeps its address for as long as its successor has to wait for it: nothing
+waits for an orphaned task.
 """
 
 from __future__ import annotations
@@ -11,8 +14,9 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.allocator import AddressesExhausted, AllocationError
-from swarmlet.manager.reconcile import Edit, edit
-from swarmlet.placement.overlap import guarded_share
+from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
+from swarmlet.placement.overlap import STAND_IN_DELAY, Act, guarded_share, why_no_overlap
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claimed_keys
@@ -20,13 +24,37 @@ from swarmlet.store.volumes import claimed_keys
 RECLAIMED_MESSAGE = "its node is down, and its address was needed"
 
 
-def reclaim(view: Tables, failure: AllocationError, count: int, now: datetime) -> list[Edit]:
-    """Returns edits that free up to `count` addresses of lost tasks on the exhausted network."""
+def reclaim(
+    view: Tables, failure: AllocationError, count: int, now: datetime, plan: ReconcilePlan
+) -> list[Edit]:
+    """Returns edits that free up to `count` addresses of lost tasks on the exhausted network.
+
+    Requeues the plan for the time at which a further address can be freed.
+    """
     if not isinstance(failure, AddressesExhausted):
         return []
-    holders = view.tasks.find("network", failure.network_id)
-    lost = sorted(task.id for task in holders if _is_lost(view, task, view.nodes.get(task.node_id)))
-    return [_orphan(task_id, now) for task_id in lost[:count]]
+    lost_ids = []
+    for task in view.tasks.find("network", failure.network_id):
+        node = view.nodes.get(task.node_id)
+        if node is None or not _is_lost(view, task, node):
+            continue
+        until = _awaited_until(view, task, node)
+        # A later end was written by a clock that was ahead.
+        if until is not None and now < until <= now + 2 * STAND_IN_DELAY:
+            plan.requeue_at(until)
+        else:
+            lost_ids.append(task.id)
+    return [_orphan(task_id, now) for task_id in sorted(lost_ids)[:count]]
+
+
+def _awaited_until(view: Tables, task: pb.Task, node: pb.Node) -> datetime | None:
+    """Returns until when a lost task's successor waits for it; None if the two may overlap."""
+    service = view.services.get(task.service_id)
+    if service is None or not why_no_overlap(view, service.spec, task, Act.NODE_LOSS):
+        return None
+    if task.HasField("node_lost_at"):
+        return ClockSteps(view).time_of(task, task.node_lost_at) + STAND_IN_DELAY
+    return ClockSteps(view).time_of(node, node.status.down_since) + STAND_IN_DELAY
 
 
 def _is_lost(view: Tables, task: pb.Task, node: pb.Node | None) -> bool:
