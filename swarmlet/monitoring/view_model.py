@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.networks import VXLAN_PORT
 from swarmlet.monitoring.activities import Activity, grouped_lines, node_activity, service_activity
+from swarmlet.monitoring.bunching import Bunching
 from swarmlet.monitoring.health import Health, health_of
 from swarmlet.monitoring.problems import detection as problems
 from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
@@ -80,10 +81,12 @@ class ViewModel:
         self._vxlan_port = VXLAN_PORT
         self._heartbeat_seconds = 0.0
         self._rollouts = Rollouts()
+        self._bunching = Bunching()
+        self._spread_notes: list[str] = []
         self._progress: dict[str, Row] = {}
         """Of the updates that are under way, by service id."""
         self._problems = "[]"
-        self._summary = dumps({"down": [], "underWay": []})
+        self._summary = dumps({"down": [], "underWay": [], "notes": []})
         self.problems: list[Problem] = []
         """As of the last `changes`."""
         self.standing = standing
@@ -100,6 +103,7 @@ class ViewModel:
                 self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
                 self._heartbeat_seconds = event.object.cluster.spec.dispatcher.heartbeat_period_ns / 1e9
             self._rollouts.apply(event)
+            self._bunching.apply(event)
             if kind not in ROWS:
                 continue
             value = getattr(event.object, kind)
@@ -185,7 +189,10 @@ class ViewModel:
         if found != self._problems:
             self._problems = found
             parts.append(f'"problems":{found}')
-        summary = dumps({"down": self.down_services(), "underWay": grouped_lines(self._activities(now))})
+        if is_complete:
+            self._spread_notes = self._bunching.notes(self._rollouts.slots, now)
+        under_way = grouped_lines(self._activities(now))
+        summary = dumps({"down": self.down_services(), "underWay": under_way, "notes": self._spread_notes})
         if summary != self._summary:
             self._summary = summary
             parts.append(f'"summary":{summary}')
@@ -218,7 +225,11 @@ class ViewModel:
             f'or a route. Close it with "swarmlet service update --force {name}".'
             for name in sorted(self._rollouts.with_stale_gateways())
         )
-        return [*limits_notes(self._rows["node"].values(), self.problems), *gateway_notes]
+        return [
+            *limits_notes(self._rows["node"].values(), self.problems),
+            *gateway_notes,
+            *self._spread_notes,
+        ]
 
     def down_services(self) -> list[str]:
         """Returns the names of the services that no task serves, even before that is a problem."""

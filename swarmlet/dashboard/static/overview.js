@@ -74,7 +74,7 @@ function Facts() {
 export function Overview() {
   const found = problems.value;
   const isLost = standing.value && !standing.value.leader;
-  const { down, underWay } = summary.value;
+  const { down, underWay, notes = [] } = summary.value;
   const services = [...all("service").values()].filter((row) => row.iteration == null).length;
   const outage = down.length ? `${down.length} of ${count(services, "service")} ${down.length === 1 ? "is" : "are"} down` : "";
   const isAtRest = !underWay.length && [...all("node").values()].every((row) => row.state === "ready");
@@ -92,6 +92,7 @@ export function Overview() {
   return html`<${Page} title=${title}
       about=${news || (found.length || !line.value.up ? "" : calm)} />
     ${found.length > 0 && html`<${Problems} found=${found} />`}
+    ${notes.map((note) => html`<p class="note">${note}</p>`)}
     <${Facts} />
     ${!all("service").size && !isLost && html`<section><h2>Nothing runs here yet</h2><${Command} line=${FIRST_SERVICE} /></section>`}
     ${!isLost && html`<section><div class="heading"><h2>Recent changes</h2><a href="/events">All events</a></div><${Events} most=${6} /></section>`}`;

@@ -22,7 +22,7 @@ const tasksBy = { service: new Map(), node: new Map() };
 export const standing = signal(null);
 export const problems = signal([]);
 /** The names of the services that are down, and what is under way. */
-export const summary = signal({ down: [], underWay: [] });
+export const summary = signal({ down: [], underWay: [], notes: [] });
 const among = (entries, id) => entries?.flatMap((each) => each.members ?? each).find((each) => each.id === id);
 /** The problem of a service or node. One that is a consequence has the entry that lists it as its `cause`. */
 export function problemOf(id) {

@@ -1,0 +1,98 @@
+"""Remembers on which nodes each service has failed lately, and decides which of them are to blame.
+
+A node is to blame only if the service does better elsewhere. If all replicas crash, as without their
+database, that says nothing about nodes, and avoiding some would gather the replicas on the others.
+
+The failures are kept in memory, because the task history may be too short for them. A new leader begins with
+those that are still stored.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import ended_at, has_completed, is_ready, ready_since
+from swarmlet.store.tables import Tables
+
+FAILURES_WINDOW = timedelta(minutes=5)
+FAILURES_MAX = 5
+"""A revision keeps failing on a node once it has failed there this many times within the window."""
+
+_WINDOW_SECONDS = FAILURES_WINDOW.total_seconds()
+
+
+class NodeFailures(NamedTuple):
+    """Where one revision has failed. Both fields are empty unless it keeps failing on some node."""
+
+    last_at: Mapping[str, float]
+    """When it last failed, by node id. That decides only between nodes that spread the service equally."""
+    blamed: Collection[str]
+    """The ids of the nodes on which it keeps failing while it does better elsewhere. These come last."""
+
+
+NO_FAILURES = NodeFailures({}, ())
+
+
+class FailureLog:
+    """Times are in seconds since 1970."""
+
+    def __init__(self) -> None:
+        self._failures: dict[tuple[str, int], dict[str, list[tuple[float, str]]]] = {}
+        """The times and task ids of the last FAILURES_MAX, by service id and spec version, and by node id."""
+        self._forgotten_at = 0.0
+
+    def add(self, task: pb.Task) -> None:
+        """Records a task that has failed or was rejected. It counts once, however often it is added."""
+        by_node = self._failures.setdefault((task.service_id, task.spec_version.index), {})
+        failures = by_node.get(task.node_id, [])
+        if all(task_id != task.id for _, task_id in failures):
+            by_node[task.node_id] = sorted([*failures, (ended_at(task).timestamp(), task.id)])[-FAILURES_MAX:]
+
+    def of(self, view: Tables, task: pb.Task, now: datetime, *, is_only_replica: bool) -> NodeFailures:
+        """Returns the failures of the task's revision.
+
+        An only replica has no other one to be compared with, nor a spread to lose, so it tries other nodes.
+        """
+        window_start = now.timestamp() - _WINDOW_SECONDS
+        self._forget_before(window_start)
+        last_at, failing_since = {}, {}
+        for node_id, failures in self._failures.get((task.service_id, task.spec_version.index), {}).items():
+            (first, _), (last, _) = failures[0], failures[-1]
+            if last > window_start:
+                last_at[node_id] = last
+            if first > window_start and len(failures) == FAILURES_MAX:
+                failing_since[node_id] = first
+        if not failing_since:
+            return NO_FAILURES
+        works_since = 0.0 if is_only_replica else _works_since(view, task.service_id, last_at)
+        return NodeFailures(last_at, {node_id for node_id, at in failing_since.items() if at >= works_since})
+
+    def _forget_before(self, window_start: float) -> None:
+        """Drops the revisions that have not failed within the window, once in each window."""
+        if abs(window_start - self._forgotten_at) >= _WINDOW_SECONDS:
+            self._forgotten_at = window_start
+            self._failures = {
+                revision: by_node
+                for revision, by_node in self._failures.items()
+                if any(failures[-1][0] > window_start for failures in by_node.values())
+            }
+
+
+def _works_since(view: Tables, service_id: str, failed_at: Mapping[str, float]) -> float:
+    """Returns the earliest time since which some node has run the service without a failure, or infinity.
+
+    A task shows that if it is still ready for connections, or is a job's and has completed. `failed_at` has
+    the time of each node's last failure.
+    """
+    return min(
+        (
+            max(ready_since(task).ToNanoseconds() / 1e9, failed_at.get(task.node_id, 0.0))
+            for task in view.tasks.find("service", service_id)
+            if is_ready(task) or has_completed(task)
+        ),
+        default=math.inf,
+    )
