@@ -21,10 +21,11 @@ search() {
 # Half of the time for the simulation, which finds most; a quarter each for real daemons and hostile input.
 share() { awk "BEGIN { print $minutes * $1 }"; }
 SWARMLET_SIM_NODES=300 search pytest -q tests/sim/stories/cluster/test_many_nodes.py
-search tests.sim --kind all --minutes "$(share 0.28)" --jobs "$(nproc)"
+search tests.sim --kind all --minutes "$(share 0.25)" --jobs "$(nproc)"
 search tests.sim --kind transactions --minutes "$(share 0.02)" --jobs "$(nproc)"
 search tests.sim --kind history --minutes "$(share 0.15)" --jobs "$(nproc)"
 search tests.sim --kind data --minutes "$(share 0.05)" --jobs "$(nproc)"
+search tests.sim --kind spread --minutes "$(share 0.03)" --jobs "$(nproc)"
 search tests.e2e.lifecycle "$RANDOM" "$((minutes / 10 + 1))" 2>/dev/null
 search tests.torture --minutes "$(share 0.2)" --calm-seconds 60
 [ "$(id -u)" != 0 ] || search tests.torture --power-cuts "$((minutes / 4 + 1))" --calm-seconds 60

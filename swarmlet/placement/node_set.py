@@ -1,4 +1,4 @@
-"""What the tasks on each node use: resources, host ports, counts, recent failures.
+"""What the tasks on each node use: resources, host ports and counts.
 
 The data comes from the store's index of tasks by node. A node's `NodeInfo`, also called its *account*, is
 rebuilt only when the stored node has changed. Otherwise only the changed tasks are applied to it, so the cost
@@ -11,12 +11,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from hashlib import blake2b
 from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_occupying, is_to_run
+from swarmlet.placement.failures import FAILURES_WINDOW, FailureLog
 from swarmlet.placement.generic import ResourcePool, wanted_by
 from swarmlet.rules.nodes.broken_paths import Report, cuts
 from swarmlet.rules.nodes.departure import restart_grace_seconds, takes_tasks
@@ -24,11 +25,9 @@ from swarmlet.rules.nodes.memory import is_oom_error
 from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.store.tables import Tables
 
-FAILURES_WINDOW = timedelta(minutes=5)
 HostPort = tuple[pb.PortProtocol.ValueType, int]
 """(protocol, port)"""
 _ALL_ADDRESSES = ("", "0.0.0.0", "::")
-_Revision = tuple[str, int]
 
 
 class Usage(NamedTuple):
@@ -39,7 +38,7 @@ class Usage(NamedTuple):
     generic: Sequence[pb.GenericResource]
     host_ports: Sequence[tuple[HostPort, str]]
     service_id: str | None
-    """None for a task that does not count for spreading: a one-off task, or a task that is being stopped."""
+    """None for a task that does not count as a replica: a one-off task, or a task that is being stopped."""
 
     @classmethod
     def of(cls, task: pb.Task, generic: Sequence[pb.GenericResource]) -> Usage:
@@ -58,8 +57,10 @@ class Usage(NamedTuple):
 class NodeInfo:
     """One node as the filters see it; `reserve` books a task that this pass places there."""
 
-    def __init__(self, node: pb.Node, tasks: Iterable[pb.Task]) -> None:
+    def __init__(self, node: pb.Node, tasks: Iterable[pb.Task], failures: FailureLog | None = None) -> None:
+        """`failures` is told of each of the node's tasks that has failed."""
         self.node = node
+        self._failures = failures
         self.id = node.id
         self.is_nearly_full = node.description.disk.nearly_full
         self.is_unreachable = False
@@ -80,8 +81,7 @@ class NodeInfo:
         # The following collections are keyed by task id.
         self._versions: dict[str, int] = {}
         self._usages: dict[str, Usage] = {}
-        self._failures: dict[str, tuple[_Revision, datetime]] = {}
-        self._oom_killed: set[str] = set()
+        self._oom_kills: dict[str, tuple[str, datetime]] = {}
         self._rejected_services: dict[str, str] = {}
         self.update(tasks)
 
@@ -104,17 +104,16 @@ class NodeInfo:
             self._usages[task_id] = usage = Usage.of(task, task.assigned_generic_resources)
             self._adjust_reserved(usage, 1)
         elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED):
-            if not task.one_off:
-                self._failures[task_id] = _revision(task), ended_at(task)
-                if is_oom_error(task.status.err):
-                    self._oom_killed.add(task_id)
+            if not task.one_off and self._failures is not None:
+                self._failures.add(task)
+            if not task.one_off and is_oom_error(task.status.err):
+                self._oom_kills[task_id] = task.service_id, ended_at(task)
             if cause_of(task):
                 self._rejected_services[task_id] = task.service_id
 
     def _remove(self, task_id: str) -> None:
         """Frees a task's resources, and forgets its failure."""
-        self._failures.pop(task_id, None)
-        self._oom_killed.discard(task_id)
+        self._oom_kills.pop(task_id, None)
         self._rejected_services.pop(task_id, None)
         if (usage := self._usages.pop(task_id, None)) is not None:
             self._adjust_reserved(usage, -1)
@@ -175,20 +174,10 @@ class NodeInfo:
 
     def has_oom_killed(self, service_id: str, now: datetime) -> bool:
         """Whether a task of the service has run out of memory here lately."""
-        if not self._oom_killed:
+        if not self._oom_kills:
             return False
-        kills = (self._failures[task_id] for task_id in self._oom_killed)
-        return any(killed_id == service_id and now - at < FAILURES_WINDOW for (killed_id, _), at in kills)
-
-    def recent_failures(self, task: pb.Task, now: datetime) -> int:
-        """How often the task's revision of its service failed here lately."""
-        if not self._failures:
-            return 0
-        revision = _revision(task)
-        return sum(
-            failed_revision == revision and now - failed_at < FAILURES_WINDOW
-            for failed_revision, failed_at in self._failures.values()
-        )
+        kills = self._oom_kills.values()
+        return any(killed_id == service_id and now - at < FAILURES_WINDOW for killed_id, at in kills)
 
 
 @dataclass(frozen=True)
@@ -208,11 +197,6 @@ def host_ports(task: pb.Task) -> Iterator[tuple[HostPort, str]]:
         if port.publish_mode == pb.PUBLISH_MODE_HOST and port.published_port:
             address = "" if port.host_ip in _ALL_ADDRESSES else port.host_ip
             yield (port.protocol, port.published_port), address
-
-
-def _revision(task: pb.Task) -> _Revision:
-    """Returns the task's service id and spec version."""
-    return (task.service_id, task.spec_version.index)
 
 
 def _unreachable_nodes(view: Tables) -> set[str]:
@@ -237,6 +221,7 @@ class NodeSet:
         self._revisions: dict[str, int] = {}
         self.accounts: dict[str, NodeInfo] = {}
         """The `NodeInfo` of every node, by node id."""
+        self.failures = FailureLog()
         self.booked: list[Reservation] = []
         """The reservations of the current pass. Some of their assignments may not be committed."""
 
@@ -253,7 +238,7 @@ class NodeSet:
             revision = view.tasks.revision("node", node_id)
             known = self.accounts.get(node_id)
             if known is None or known.node is not node:
-                self.accounts[node_id] = NodeInfo(node, view.tasks.find("node", node_id))
+                self.accounts[node_id] = NodeInfo(node, view.tasks.find("node", node_id), self.failures)
             elif self._revisions[node_id] != revision:
                 known.update(view.tasks.find("node", node_id))
             else:

@@ -18,7 +18,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
-from swarmlet.api.taskstate import is_desired, is_starting, is_terminal
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_starting, is_terminal
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import claimable_names, external_names, is_data_path
@@ -335,6 +335,7 @@ class Tables:
                 "reference": lambda t: references(t.spec) if is_desired(t) else [],
                 "may_return": lambda t: [t.service_id] if t.may_return else [],
                 "unhealthy": lambda t: [t.service_id] if t.status.health_error else [],
+                "unscheduled_with_mounts": lambda t: [True] if _is_unscheduled_with_mounts(t) else [],
                 "moving": lambda t: [True] if t.moves_from and is_starting(t) else [],
             },
             followed=["node"],
@@ -476,6 +477,12 @@ def slot_key(task: pb.Task) -> SlotKey:
         # The tasks of pre_start have one history.
         return (task.service_id, 0, task.id if task.one_off == pb.ONE_OFF_RUN else "pre_start")
     return (task.service_id, task.slot, "" if task.slot else task.node_id)
+
+
+def _is_unscheduled_with_mounts(task: pb.Task) -> bool:
+    """Whether the task has mounts and is desired, but has ended or has not reached the scheduler yet."""
+    is_scheduled = pb.TASK_STATE_PENDING <= task.status.state <= pb.TASK_STATE_RUNNING
+    return not is_scheduled and has_mounts(task) and is_desired_up(task)
 
 
 def volumes_of(task: pb.Task) -> frozenset[str]:

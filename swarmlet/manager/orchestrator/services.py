@@ -7,7 +7,7 @@ of jobs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import count, islice
@@ -21,13 +21,13 @@ from swarmlet.manager.orchestrator.kept_tasks import plan_kept_tasks
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
+from swarmlet.manager.orchestrator.scale_down import surplus_slots
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop, was_assigned
 from swarmlet.manager.reconcile import Key, ReconcilePlan
 from swarmlet.rules.nodes.availability import availability_for
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.routes.router import why_no_routes
-from swarmlet.rules.services.identity import has_identity
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, is_given_up, last_task
 from swarmlet.store.tables import Tables, data_of, slot_key
@@ -204,7 +204,7 @@ def _plan_replicated(context: PlanContext, plan: ReconcilePlan) -> Iterator[None
 
     kept = dict(sorted(taken.items()))
     yield
-    for slot in (yield from _superfluous(context, list(taken.values()), len(taken) - replicas)):
+    for slot in (yield from surplus_slots(context, list(taken.values()), len(taken) - replicas)):
         del kept[slot.number]
     free = (number for number in count(1) if number not in taken)
     new_numbers = list(islice(free, max(gate.replicas_due(context) - len(taken), 0)))
@@ -224,36 +224,6 @@ def _plan_replicated(context: PlanContext, plan: ReconcilePlan) -> Iterator[None
         yield
     yield from plan_rollout(context, list(kept.values()), plan)
     context.budget.report(plan)
-
-
-def _superfluous(
-    context: PlanContext, slots: list[SlotTasks], count: int
-) -> Generator[None, None, list[SlotTasks]]:
-    """Returns the slots to remove: idle ones first, then those on the fullest nodes, then the highest.
-
-    While an update is paused, the slots without the good revision come before all others.
-    Replicas with an identity are removed highest slot first: their peers know them by their slot numbers.
-    """
-    if count <= 0:
-        return []
-    if has_identity(context.service.spec.task_template):
-        return sorted(slots, key=lambda slot: slot.number)[-count:]
-    on_node: dict[str, int] = {}
-    order: list[tuple[bool, bool, int, int, SlotTasks]] = []
-    for slot in sorted(slots, key=lambda slot: slot.number):
-        running = [
-            task
-            for task in (*slot.current, *slot.outdated)
-            if is_ready(task) and context.is_viable(task) and not context.is_drained(task)
-        ]
-        position_on_node = 0
-        if running:
-            position_on_node = on_node[running[0].node_id] = on_node.get(running[0].node_id, 0) + 1
-        is_broken = context.is_paused and not context.is_good(slot.task)
-        order.append((is_broken, not running, position_on_node, slot.number, slot))
-        yield
-    order.sort(key=lambda entry: entry[:-1], reverse=True)
-    return [entry[-1] for entry in order[:count]]
 
 
 def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:

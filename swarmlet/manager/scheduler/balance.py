@@ -11,32 +11,26 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from functools import cache
 from itertools import takewhile
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
-from swarmlet.api.taskstate import is_desired, is_desired_up, is_starting
-from swarmlet.manager.scheduler.spread import FAILURES_MAX, spread_labels
+from swarmlet.api.taskstate import is_desired_up, is_starting
 from swarmlet.placement.fit import model_task, why_unfit_now
-from swarmlet.placement.node_set import NodeInfo
+from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.placement.overlap import is_exclusive, why_stays
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import claimable_names, unnamed_storages
-from swarmlet.rules.nodes.constraints import node_fact
+from swarmlet.rules.nodes.spread import DIFFERENCE_MIN, Spread, spread_labels
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import data_storages, written_copies
-
-DIFFERENCE_MIN = 2
-
-_Place = tuple[str, ...]
-"""A node, or a group of nodes with the same values for the first placement preferences."""
 
 
 class Replicas:
     """The tasks of a replicated service, as they are once its present moves have ended."""
 
-    def __init__(self, view: Tables, service: pb.Service) -> None:
+    def __init__(self, view: Tables, service: pb.Service, node_ids: Mapping[int, str]) -> None:
+        """`node_ids` are those of `slot_nodes`."""
         self.service = service
         self.is_requested = service.HasField("rebalance_asked")
         self.successors = [task for task in view.tasks.find("service", service.id) if task.moves_from]
@@ -44,10 +38,14 @@ class Replicas:
         desired = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
         replaced = {task.moves_from for task in desired}
         self.tasks = [task for task in desired if task.id not in replaced]
-        self.is_moving = len(self.tasks) < len(desired) or any(map(is_arriving, self.tasks))
+        self.is_moving = len(self.tasks) < len(desired) or any(
+            is_arriving(task) or node_ids.get(task.slot, "") != _node_of(task) for task in self.tasks
+        )
+        """Whether a slot is changing its node: in a move, or because its former node is back."""
         # Use the current spec: the service's constraints may have changed without replacing its tasks.
         self.model = model_task(service, (1, ""), view.networks.get)
-        self.labels = spread_labels(self.model)
+        nodes = filter(None, map(view.nodes.get, node_ids.values()))
+        self.spread = Spread(spread_labels(self.model.spec), nodes)
 
     def is_of_request(self, task: pb.Task) -> bool:
         """Whether the task was created by a move of the user's current rebalance request."""
@@ -64,19 +62,18 @@ class Move(NamedTuple):
 class Balance:
     """Searches for moves in one pass. Each search yields where planning may pause, and returns its move."""
 
-    def __init__(
-        self, view: Tables, accounts: Mapping[str, NodeInfo], services: Sequence[Replicas], now: datetime
-    ) -> None:
+    def __init__(self, view: Tables, node_set: NodeSet, services: Sequence[Replicas], now: datetime) -> None:
         self._view = view
-        self._accounts = accounts
+        self._accounts = accounts = node_set.accounts
+        self._failures = node_set.failures
         self._now = now
         self._reasons: dict[str, str] = {}
         """By service: why none of its tasks is moved."""
         # `NodeInfo` counts a moving replica twice, so the tasks of `services` are counted from `Replicas`.
         known = {replicas.service.id for replicas in services}
-        self._loads = Counter(
-            _node_of(task) for replicas in services for task in replicas.tasks if is_desired(task)
-        )
+        self._loads: Counter[str] = Counter()
+        for replicas in services:
+            self._loads.update(replicas.spread.on_node)
         for node_id, account in accounts.items():
             counts = account.tasks_by_service.items()
             self._loads[node_id] += sum(count for service_id, count in counts if service_id not in known)
@@ -97,20 +94,22 @@ class Balance:
         return None
 
     def evening_move(self, services: Sequence[Replicas]) -> Generator[None, None, Move | None]:
-        """Returns a move that evens out the nodes, from the fullest one. Earlier services are preferred."""
+        """Returns a move that evens out the nodes, from the fullest one, and spreads its service no worse.
+
+        Earlier services are preferred.
+        """
         by_node: dict[str, list[tuple[Replicas, pb.Task]]] = {}
         for replicas in services:
             for task in replicas.tasks:
                 by_node.setdefault(task.node_id, []).append((replicas, task))
             yield None
-        counts_of = cache(self._counts)
         for source in reversed(self._ready):
             for replicas, task in by_node.get(source.id, ()):
                 moves: Iterable[Move] = (
                     () if self._why_bound(replicas, task) else self._evening(replicas, task)
                 )
                 for move in moves:
-                    if self._keeps_spread(move, counts_of(replicas)) and not self._why_not_there(move):
+                    if min(self._gain(move)) >= 0 and not self._why_not_there(move):
                         return move
                     yield None
                 yield None
@@ -138,21 +137,21 @@ class Balance:
 
     def _spreading(self, replicas: Replicas, tasks: Iterable[pb.Task]) -> Iterator[Move]:
         """Yields the moves of these tasks that spread the service better, to the emptiest places first."""
-        counts = self._counts(replicas)
-        if max(counts.values(), default=0) < DIFFERENCE_MIN:
+        spread = replicas.spread
+        if spread.count_max < DIFFERENCE_MIN:
             return
 
         def crowding(account: NodeInfo) -> tuple[int, ...]:
-            return (*(counts[place] for place in _places(replicas, account)), self._loads[account.id])
+            return (*spread.crowding(account.node), self._loads[account.id])
 
         placed = [(account, task) for task in tasks if (account := self._account_of(task))]
         placed.sort(key=lambda pair: (crowding(pair[0]), pair[1].slot))
         # Of the nodes that are alike in all preferences, only the fullest matters.
-        sources = {_places(replicas, account)[-1][:-1]: task for account, task in placed}
+        sources = {spread.places(account.node)[-1][:-1]: task for account, task in placed}
         for target in _rejecting_last(replicas, sorted(self._ready, key=crowding)) if sources else ():
             moves = [Move(replicas, task, target) for task in sources.values()]
-            best = max(moves, key=lambda move: self._gain(move, counts))
-            deciding_gain = next(filter(None, self._gain(best, counts)), 0)
+            best = max(moves, key=self._gain)
+            deciding_gain = next(filter(None, self._gain(best)), 0)
             if deciding_gain > 0:
                 yield best
 
@@ -165,27 +164,9 @@ class Balance:
         targets = takewhile(lambda target: self._loads[target.id] <= load_max, self._ready)
         return (Move(replicas, task, target) for target in _rejecting_last(replicas, targets))
 
-    def _keeps_spread(self, move: Move, counts: Counter[_Place]) -> bool:
-        """Whether the move leaves the service spread no worse, by every placement preference and by node.
-
-        `counts` has the number of the service's tasks on each node and in each group of nodes.
-        """
-        return min(self._gain(move, counts)) >= 0
-
-    def _gain(self, move: Move, counts: Counter[_Place]) -> tuple[int, ...]:
-        """Returns how much better the service is spread after the move, for each preference and the nodes.
-
-        Each number is the source's task count in `counts`, minus the target's, minus 1. It is 0 for a move
-        within one group of nodes. A positive number means a better spread.
-        """
-        sources = _places(move.replicas, self._accounts[_node_of(move.task)])
-        pairs = zip(sources, _places(move.replicas, move.target), strict=True)
-        return tuple(0 if old == new else counts[old] - counts[new] - 1 for old, new in pairs)
-
-    def _counts(self, replicas: Replicas) -> Counter[_Place]:
-        """Counts the service's tasks on each node, and in each group of its placement preferences."""
-        accounts = filter(None, map(self._account_of, replicas.tasks))
-        return Counter(place for account in accounts for place in _places(replicas, account))
+    def _gain(self, move: Move) -> tuple[int, ...]:
+        """Returns how much better the service is spread after the move: see `Spread.gain`."""
+        return move.replicas.spread.gain(self._accounts[_node_of(move.task)].node, move.target.node)
 
     def _account_of(self, task: pb.Task) -> NodeInfo | None:
         """Returns the `NodeInfo` of the task's node, or else of its move's target; None if unknown."""
@@ -201,7 +182,9 @@ class Balance:
             return f"the disk of {hostname} is nearly full"
         if target.is_unreachable:
             return f"other nodes cannot reach {hostname}"
-        if target.recent_failures(move.replicas.model, self._now) >= FAILURES_MAX:
+        model, is_only_replica = move.replicas.model, len(move.replicas.tasks) == 1
+        failures = self._failures.of(self._view, model, self._now, is_only_replica=is_only_replica)
+        if target.id in failures.blamed:
             return f"it keeps failing on {hostname}"
         return ""
 
@@ -249,15 +232,6 @@ def _rejecting_last(replicas: Replicas, targets: Iterable[NodeInfo]) -> list[Nod
 def _node_of(task: pb.Task) -> str:
     """Returns the id of the task's node, or else of the node that a rebalance has chosen for it."""
     return task.node_id or task.moves_to
-
-
-def _places(replicas: Replicas, account: NodeInfo) -> list[_Place]:
-    """Returns the node's group at each level of the spread preferences, and last the node itself.
-
-    With one preference by zone, that is `[(zone,), (zone, node_id)]`.
-    """
-    facts = [*(node_fact(account.node, label) or "" for label in replicas.labels), account.id]
-    return [tuple(facts[: depth + 1]) for depth in range(len(facts))]
 
 
 def _has_address_of_node(task: pb.Task) -> bool:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
-
 from swarmlet.api import pb
-from swarmlet.api.taskstate import has_run, is_desired_up, is_occupying, is_to_run
+from swarmlet.api.taskstate import has_run, is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import takes_over_data
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
 from swarmlet.rules.data.inventories import is_cut
@@ -31,17 +28,7 @@ def predecessor_of(view: Tables, task: pb.Task) -> pb.Task | None:
     return next((other for other in others if is_occupying(other) and is_desired_up(other)), None)
 
 
-def replaced_on_nodes(view: Tables, tasks: Iterable[pb.Task]) -> Counter[str]:
-    """Counts, by node, the running tasks that the given tasks will replace, and need not avoid."""
-    pairs = ((task, predecessor_of(view, task)) for task in tasks)
-    return Counter(
-        old.node_id
-        for task, old in pairs
-        if old is not None and is_to_run(old.desired_state) and not _seeks_another_node(task)
-    )
-
-
-def _seeks_another_node(task: pb.Task) -> bool:
+def seeks_another_node(task: pb.Task) -> bool:
     """Whether a rebalance moves the task, or the task starts first and has an exclusive volume or device."""
     return bool(task.moves_from) or (not task.takes_place_of and is_exclusive(task))
 
@@ -88,7 +75,7 @@ def _written_on(view: Tables, task: pb.Task) -> str:
     places = {storage.place for storage in storages(task.spec)}
     if not places or ignores_claims(placement_of(view, task)) or task.HasField("job_iteration"):
         return ""
-    if _seeks_another_node(task) and predecessor_of(view, task) is not None:
+    if seeks_another_node(task) and predecessor_of(view, task) is not None:
         # With start-first, the user has chosen availability over keeping the data, and was warned.
         return ""
     have_run = (other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since"))

@@ -20,9 +20,12 @@ from swarmlet.manager.orchestrator.dependencies import runs_once
 from swarmlet.manager.orchestrator.tasks import is_over, mode_of, new_task, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
-from swarmlet.placement.node_set import FAILURES_WINDOW, NodeSet
+from swarmlet.placement.failures import FAILURES_WINDOW
+from swarmlet.placement.node_set import NodeSet
 from swarmlet.placement.overlap import Act, why_no_overlap
+from swarmlet.placement.slot_nodes import slot_nodes
 from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.services.readiness import start_period_seconds
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself
 from swarmlet.store.clock_steps import ClockSteps
@@ -42,7 +45,7 @@ PAUSE = timedelta(seconds=5)
 MOVES_MAX = 3
 """The maximum number of concurrent moves in the whole cluster."""
 MOVE_TIME_MAX = timedelta(minutes=2)
-"""A move is abandoned if its new task is not running after this time."""
+"""A move is abandoned if its new task is not running after this time and its start period."""
 
 
 class Rebalancer:
@@ -95,7 +98,7 @@ class _Pass:
         self._now = now
         self._clock = ClockSteps(view)
         arriving = filter(is_arriving, view.tasks.find("moving", True))
-        self._arriving = [task for task in arriving if self._age_of(task) <= MOVE_TIME_MAX]
+        self._arriving = [task for task in arriving if self._age_of(task) <= _time_limit(task)]
 
     def _age_of(self, task: pb.Task) -> timedelta:
         """Returns the time since the task was created, corrected for clock steps."""
@@ -114,11 +117,12 @@ class _Pass:
         self._book_arriving()
         candidates = []
         for service in services:
-            replicas = Replicas(self._view, service)
+            tasks = self._view.tasks.find("service", service.id)
+            replicas = Replicas(self._view, service, (yield from slot_nodes(tasks, self._view.nodes.get)))
             if (yield from self._takes_part(replicas)):
                 candidates.append(replicas)
             yield None
-        balance = Balance(self._view, self._node_set.accounts, candidates, self._now)
+        balance = Balance(self._view, self._node_set, candidates, self._now)
         requested = [replicas for replicas in candidates if replicas.is_requested]
         move = yield from self._next_move(balance, candidates)
         if move is not None and self._is_due(move.replicas) and len(self._arriving) < MOVES_MAX:
@@ -189,7 +193,7 @@ class _Pass:
         """Returns the new task of a move that has failed or timed out; None if there is none."""
         for task in replicas.successors:
             age = self._age_of(task)
-            is_late = task.status.not_ready.is_overdue if awaits_ports(task) else age > MOVE_TIME_MAX
+            is_late = task.status.not_ready.is_overdue if awaits_ports(task) else age > _time_limit(task)
             if is_arriving(task) and is_late:
                 return task
             # Automatic rebalancing retries a failed move after FAILURES_WINDOW.
@@ -229,6 +233,11 @@ class _Pass:
         return all(is_over(at + PAUSE, PAUSE, self._now) for at in arrivals)
 
 
+def _time_limit(successor: pb.Task) -> timedelta:
+    """Returns how long a move's new task may take from its creation until it runs."""
+    return MOVE_TIME_MAX + timedelta(seconds=start_period_seconds(successor))
+
+
 def _has_predecessor(view: Tables, successor: pb.Task) -> bool:
     """Whether the task that a move replaces by `successor` is still running."""
     old = view.tasks.get(successor.moves_from)
@@ -238,11 +247,11 @@ def _has_predecessor(view: Tables, successor: pb.Task) -> bool:
 def _describe_failure(view: Tables, successor: pb.Task) -> str:
     """Returns the message that says why a move has failed. `successor` is the move's new task."""
     old = view.tasks.get(successor.moves_from) or pb.Task()
-    minutes = MOVE_TIME_MAX.total_seconds() / 60
+    minutes = _time_limit(successor).total_seconds() / 60
     cause = (
         successor.status.err
         or successor.status.not_ready.reason
-        or (f"it did not run within {minutes:.0f} minutes" if is_arriving(successor) else "it has ended")
+        or (f"it did not run within {minutes:.3g} minutes" if is_arriving(successor) else "it has ended")
     )
     target = view.hostname(successor.node_id or successor.moves_to)
     stays = f", and stays on {view.hostname(old.node_id)}" if is_running(old) else ""

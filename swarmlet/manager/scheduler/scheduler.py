@@ -2,14 +2,15 @@
 
 The controller has one key, so that all pending tasks are planned together and spread evenly. Tasks with a
 desired state of READY are placed too: they are prepared while they wait. The cost of a pass depends on the
-number of pending tasks and nodes, not on the number of running tasks.
+number of nodes and on the services that have pending tasks, not on the tasks of other services.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Generator, Iterable, Iterator, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
@@ -22,23 +23,25 @@ from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.manager.scheduler.kept_room import keep_room
+from swarmlet.manager.scheduler.kept_room import keep_room, keeps_room
 from swarmlet.manager.scheduler.memory import FIRST_REPORTS, RECHECK, MemoryRoom, serving_slots
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
     predecessor_of,
     previous_node,
-    replaced_on_nodes,
+    seeks_another_node,
 )
 from swarmlet.manager.scheduler.second_servers import SecondServers
-from swarmlet.manager.scheduler.spread import Branch, spread_labels
+from swarmlet.manager.scheduler.spread import Ranking
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.placement.filters import FILTERS, NODE_DOWN, VOLUME, Filter, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
+from swarmlet.placement.slot_nodes import slot_nodes
 from swarmlet.rules.data.storage import is_shared, written_paths
 from swarmlet.rules.data.volumes import VolumeKey, has_mounts, volume_names
 from swarmlet.rules.nodes.memory import NO_ROOM
 from swarmlet.rules.nodes.rejections import Rejections
+from swarmlet.rules.nodes.spread import Spread, spread_labels
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -118,6 +121,8 @@ class _Pass:
     plan: ReconcilePlan
     now: datetime
     servers: SecondServers | None
+    placed_slots: dict[str, dict[int, str]] = field(default_factory=dict)
+    """The node ids that this pass has chosen, by service id and slot. They may not be stored yet."""
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:
         """Whether the task is younger than `duration`; if so, it is planned again when that is over."""
@@ -153,10 +158,14 @@ def _place_all(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
         for task in (task for task in waiting if not task.one_off):
             yield from _set_pending_reason(context, task, (WAITS_FOR_RESTORE, VOLUME), cause)
         waiting = [task for task in waiting if task.one_off]
-    returning = [task for task in waiting if task.keeps_room_on]
+    returning, others = list[pb.Task](), list[pb.Task]()
+    for number, task in enumerate(waiting, start=1):
+        (returning if keeps_room(context.view, task) else others).append(task)
+        if number % TASKS_AT_A_TIME == 0:
+            yield None
     yield from _place_groups(context, returning)
     yield from keep_room(context.view, context.node_set, returning)
-    yield from _place_groups(context, [task for task in waiting if not task.keeps_room_on])
+    yield from _place_groups(context, others)
 
 
 def _place_groups(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
@@ -410,30 +419,27 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
         else set()
     )
     candidates = [account for account in candidates if account.id not in unmounted]
+    excluded = taken | unmounted
     pipeline = Pipeline(group[0], filters)
-    replaced = replaced_on_nodes(context.view, group)
     turns = yield from _turns(context, group[0])
-    memory_rank = context.room.ranking(group[0], replaced if group[0].takes_place_of else {})
-    tree = Branch(group[0], candidates, spread_labels(group[0]), replaced, turns, memory_rank)
-    yield from tree.grow(pipeline, context.now)
+    ranking = yield from _ranking(context, group, pipeline, turns)
+    yield from ranking.add_nodes(candidates)
     for task in group:
         binding = context.bindings.of(task)
         if binding.node_id or binding.problem:
             # An earlier task of this pass has just claimed the volume. The new claim triggers another pass.
             continue
-        reservation = yield from tree.take(task, pipeline)
-        if reservation is None:
-            reservation = _in_place(context.view, task, context.node_set)
-        elif reservation.account.id in turns:
-            reservation = _in_place_instead(context, reservation, turns)
-        elif (predecessor_of(context.view, task) or task).node_id not in turns:
-            reservation = _in_place_if_no_room(context, reservation)
+        best = yield from ranking.best()
+        reservation = _in_place_for_spread(context, task, ranking, best, excluded) or _reservation_on(
+            context, task, best, turns
+        )
         if reservation is None and context.room.has_refused:
             context.plan.requeue_at(context.now + RECHECK)
         if reservation is not None and reservation.account.id in unmounted:
             reservation.account.release(reservation)
             reservation = None
         if reservation is not None:
+            ranking.count(reservation.account)
             yield from _reserve(context, reservation, binding)
         elif unmounted:
             hostnames = sorted(map(context.view.hostname, unmounted))
@@ -447,6 +453,66 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
             )
         else:
             yield from _set_pending_reason(context, task, pipeline.explain())
+
+
+def _ranking(
+    context: _Pass, group: list[pb.Task], pipeline: Pipeline, turns: dict[str, int]
+) -> Generator[None, None, Ranking]:
+    """Returns an empty ranking for the equivalent tasks, which counts their service's other slots."""
+    view, first = context.view, group[0]
+    if first.node_id:
+        return Ranking(first, pipeline, Spread([]), turns)
+    node_ids = yield from slot_nodes(view.tasks.find("service", first.service_id), view.nodes.get)
+    node_ids |= context.placed_slots.get(first.service_id, {})
+    stopping: Counter[str] = Counter()
+    for task in () if first.one_off else group:
+        node_ids.pop(task.slot, None)
+        if (old := predecessor_of(view, task)) is None:
+            continue
+        if seeks_another_node(task):
+            node_ids[task.slot] = old.node_id
+        elif task.takes_place_of and is_desired_up(old):
+            stopping[old.node_id] += 1
+    spread = Spread(spread_labels(first.spec))
+    for number, node in enumerate(filter(None, map(view.nodes.get, node_ids.values())), start=1):
+        spread.add(node)
+        if number % TASKS_AT_A_TIME == 0:
+            yield
+    is_only_replica = len(group) == 1 and not node_ids
+    failures = context.node_set.failures.of(view, first, context.now, is_only_replica=is_only_replica)
+    return Ranking(first, pipeline, spread, turns, failures, context.room.ranking(first, stopping))
+
+
+def _in_place_for_spread(
+    context: _Pass, task: pb.Task, ranking: Ranking, best: NodeInfo | None, excluded: Container[str]
+) -> Reservation | None:
+    """Reserves the resources of a predecessor that stops first, if only they keep the task off its node.
+
+    Returns None if the node `best` spreads the service better. Otherwise an update would take a replica out
+    of a zone that has room for just one.
+    """
+    old = predecessor_of(context.view, task) if task.takes_place_of else None
+    home = None if old is None or old.node_id in excluded else context.node_set.accounts.get(old.node_id)
+    if home is None or best is None or home is best or Pipeline(task).passes(home):
+        return None
+    return _in_place(context.view, task, context.node_set) if ranking.spreads_as_well(home, best) else None
+
+
+def _reservation_on(
+    context: _Pass, task: pb.Task, best: NodeInfo | None, rejecting: Container[str]
+) -> Reservation | None:
+    """Reserves the best node for the task, or its predecessor's resources if that node is unlikely to do.
+
+    `rejecting` has the ids of the nodes that have rejected similar tasks.
+    """
+    if best is None:
+        return _in_place(context.view, task, context.node_set)
+    reservation = best.reserve(task)
+    if best.id in rejecting:
+        return _in_place_instead(context, reservation, rejecting)
+    if (predecessor_of(context.view, task) or task).node_id in rejecting:
+        return reservation
+    return _in_place_if_no_room(context, reservation)
 
 
 def _turns(context: _Pass, task: pb.Task) -> Generator[None, None, dict[str, int]]:
@@ -523,6 +589,8 @@ def _reserve(context: _Pass, reservation: Reservation, binding: Binding) -> Iter
             return
         context.servers.plan(reservation.task, node_id)
     context.node_set.booked.append(reservation)
+    if not reservation.task.one_off:
+        context.placed_slots.setdefault(reservation.task.service_id, {})[reservation.task.slot] = node_id
     context.bindings.plan(binding, node_id)
     stops_first = reservation.takes_place_of or has_to_stop_first(context.view, reservation.task, node_id)
     home_id = "" if binding.keys else previous_node(context.view, reservation.task)

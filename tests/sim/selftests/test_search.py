@@ -32,6 +32,7 @@ QUICK_SEEDS = [
     ("gaps", "0-0"),
     ("operator", "0-0"),
     ("history", "0-5"),
+    ("spread", "7-9"),
 ]
 MORE_SEEDS = [
     ("raft", "2-9"),
@@ -43,6 +44,7 @@ MORE_SEEDS = [
     ("operator", "1-3"),
     ("history", "6-23"),
     ("history", "24-35"),
+    ("spread", "10-49"),
 ]
 
 

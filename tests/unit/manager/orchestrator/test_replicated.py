@@ -286,8 +286,8 @@ def test_missing_replicas_take_the_lowest_slots_that_are_neither_in_use_nor_give
         ({1: [A | OUTDATED], 2: [B]}, 2),
         ({1: [A | {"state": STARTING}], 2: [B], 3: [B]}, 1),
         ({1: [{"node_id": "drained"}], 2: [B], 3: [B]}, 1),
-        ({1: [A, B | OUTDATED], 2: [A], 3: [B]}, 2),
-        ({1: [B], 2: [A, B | OUTDATED], 3: [C]}, 3),
+        ({1: [A | {"sequence": 2}, B | OUTDATED], 2: [A], 3: [B]}, 2),
+        ({1: [B], 2: [A | {"sequence": 2}, B | OUTDATED], 3: [C]}, 3),
     ],
 )
 def test_scaling_down_removes_an_idle_slot_or_else_the_highest_on_the_fullest_node(slots, removed):

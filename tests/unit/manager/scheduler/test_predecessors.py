@@ -7,7 +7,7 @@ from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
     predecessor_of,
     previous_node,
-    replaced_on_nodes,
+    seeks_another_node,
 )
 from tests.builders import a_task
 from tests.unit.manager.plans.nodes import DRAINED, host
@@ -52,25 +52,11 @@ def test_a_prepared_tasks_predecessor_is_the_task_of_its_slot_that_still_occupie
 
 
 @pytest.mark.parametrize(
-    ("service", "old", "new", "expected"),
-    [
-        (PLAIN, {}, {}, {"n1": 1}),
-        (DB, {}, IN_PLACE, {"n1": 1}),
-        (DB, {}, {}, {}),
-        (PLAIN, {}, {"moves_from": "n1"}, {}),
-        (PLAIN, STOPPED, IN_PLACE, {}),
-        (PLAIN, FAILED, {}, {}),
-    ],
+    ("service", "new", "expected"),
+    [(PLAIN, {}, False), (DB, IN_PLACE, False), (DB, {}, True), (PLAIN, {"moves_from": "n1"}, True)],
 )
-def test_a_running_task_counts_as_replaced_unless_its_successor_seeks_another_node(
-    service, old, new, expected
-):
-    task = a_waiting_task(service, **PREPARED, **new)
-
-    assert (
-        replaced_on_nodes(cluster_store(running(service, "n1", id="old", **old), task).view, [task])
-        == expected
-    )
+def test_a_task_seeks_another_node_if_it_is_moved_or_starts_first_with_a_volume(service, new, expected):
+    assert seeks_another_node(a_waiting_task(service, **PREPARED, **new)) is expected
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,11 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.measured_memory import MeasuredMemory
 from swarmlet.manager.scheduler.memory import MemoryRoom
-from swarmlet.manager.scheduler.spread import Branch, spread_labels
+from swarmlet.manager.scheduler.spread import Ranking
+from swarmlet.placement.failures import NodeFailures
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.node_set import NodeInfo
+from swarmlet.rules.nodes.spread import Spread
 from swarmlet.store.tables import Tables
 from tests.builders import NOW, a_service, a_task
 from tests.unit.manager.plans.nodes import DOWN, host
@@ -22,28 +24,32 @@ TASK = a_waiting_task(WEB)
 ZONE, RACK = "node.labels.zone", "node.labels.rack"
 
 
-def account(name, own=0, others=0, *, failures=0, zone="", rack="", is_full=False, **fields):
+def account(name, own=0, others=0, *, zone="", rack="", is_full=False, **fields):
     node = host(name, labels={"zone": zone, "rack": rack}, **fields)
     node.description.disk.nearly_full = is_full
     tasks = [running(service, name) for service in [WEB] * own + [OTHER] * others]
-    tasks += [a_task(WEB, state=pb.TASK_STATE_FAILED, node_id=name) for _ in range(failures)]
     return NodeInfo(node, tasks)
 
 
-def spread(count, *accounts, over=(), replaced=None, free_mib=None):
+def spread(count, *accounts, over=(), replaced="", failed_at=None, blamed=(), free_mib=None):
     """How many of `count` new tasks each node gets. `free_mib` is what nodes of 1 GiB report."""
     measured = MeasuredMemory()
     for name, mib in (free_mib or {}).items():
         measured.note(name, pb.MemoryReport(total_bytes=1 << 30, available_bytes=mib << 20))
     memory_rank = MemoryRoom(Tables(), measured, NOW).ranking(TASK, {})
-    tree = Branch(TASK, accounts, list(over), replaced or {}, {}, memory_rank)
-    pipeline, chosen = Pipeline(TASK), Counter()
+    nodes = [
+        each.node for each in accounts for _ in range(each.tasks_by_service["web"] - (each.id == replaced))
+    ]
+    failures = NodeFailures(failed_at or {}, blamed)
+    ranking, chosen = Ranking(TASK, Pipeline(TASK), Spread(over, nodes), {}, failures, memory_rank), Counter()
 
     def steps():
-        yield from tree.grow(pipeline, NOW)
+        yield from ranking.add_nodes(accounts)
         for _ in range(count):
-            reservation = yield from tree.take(TASK, pipeline)
-            chosen[reservation.account.id] += 1
+            best = yield from ranking.best()
+            best.reserve(TASK)
+            ranking.count(best)
+            chosen[best.id] += 1
 
     list(steps())
     return chosen
@@ -55,27 +61,31 @@ def spread(count, *accounts, over=(), replaced=None, free_mib=None):
     [
         ({"others": 5}, {"own": 1}),
         ({"own": 1, "others": 1}, {"own": 1, "others": 2}),
-        ({"failures": 4}, {"others": 1}),
-        ({"own": 9}, {"failures": 5}),
-        ({"own": 9}, {"failures": 6}),
-        ({"own": 9, "failures": 5}, {"failures": 6}),
-        ({"own": 9, "is_full": True}, {"failures": 5}),
+        ({"own": 9}, {"is_full": True}),
     ],
 )
-def test_nodes_rank_by_five_or_more_failures_then_health_then_own_tasks_then_all(here, there, better, worse):
+def test_nodes_rank_by_health_then_own_tasks_then_all(here, there, better, worse):
     assert spread(1, account(here, **better), account(there, **worse)) == {here: 1}
 
 
-def test_a_failing_node_stays_last_after_it_got_a_task():
-    assert spread(3, account("n1", failures=5), account("n2", failures=6)) == {"n1": 3}
+def test_a_node_that_is_to_blame_for_failures_comes_after_a_crowded_and_impaired_one():
+    assert spread(3, account("n1"), account("n2", own=9, is_full=True), blamed={"n1"}) == {"n2": 3}
 
 
-@pytest.mark.parametrize(("failures", "chosen"), [(0, "n2"), (5, "n1")])
-def test_a_node_that_a_trial_avoids_ranks_like_one_with_five_failures(failures, chosen):
+@in_both_orders
+def test_other_failures_decide_only_between_nodes_with_equally_many_replicas(here, there):
+    failed_at = {here: 1.0, there: 2.0}
+
+    assert spread(1, account(here, others=5), account(there), failed_at=failed_at) == {here: 1}
+    assert spread(1, account(here, own=1), account(there), failed_at=failed_at) == {there: 1}
+
+
+@pytest.mark.parametrize(("blamed", "chosen"), [((), "n2"), ({"n2"}, "n1")])
+def test_a_node_that_a_trial_avoids_ranks_like_one_that_is_to_blame(blamed, chosen):
     avoided = account("n1")
     avoided.avoided_by.add("web")
 
-    assert spread(1, avoided, account("n2", own=9, failures=failures)) == {chosen: 1}
+    assert spread(1, avoided, account("n2", own=9), blamed=blamed) == {chosen: 1}
 
 
 @in_both_orders
@@ -90,7 +100,7 @@ def test_a_node_that_a_trial_avoids_ranks_like_one_with_five_failures(failures, 
     ],
 )
 def test_a_task_that_is_being_replaced_does_not_count(here, there, tasks_here, tasks_there, stays):
-    chosen = spread(1, account(here, *tasks_here), account(there, *tasks_there), replaced={here: 1})
+    chosen = spread(1, account(here, *tasks_here), account(there, *tasks_there), replaced=here)
 
     assert chosen == {here if stays else there: 1}
 
@@ -123,15 +133,9 @@ def test_a_zone_gets_its_share_while_it_has_a_healthy_node(over, neighbour, expe
     [(99, {}, 0), (100, {}, 1), (200, {}, 2), (100, DOWN, 2), (101, DOWN, 3)],
 )
 def test_planning_may_pause_for_each_hundred_nodes_that_it_ranks_or_rejects(count, fields, pauses):
-    tree = Branch(TASK, [account("n1", **fields)] * count, [], {}, {})
+    ranking = Ranking(TASK, Pipeline(TASK), Spread([]), {})
 
-    assert len(list(tree.grow(Pipeline(TASK), NOW))) == pauses
-
-
-def test_a_preference_for_an_unknown_key_is_ignored():
-    preferences = [{"spread": {"spread_descriptor": key}} for key in ("nonsense", ZONE)]
-
-    assert spread_labels(a_waiting_task(using(preferences=preferences))) == [ZONE]
+    assert len([*ranking.add_nodes([account("n1", **fields)] * count), *ranking.best()]) == pauses
 
 
 @pytest.mark.parametrize(
