@@ -20,7 +20,7 @@ from swarmlet.manager.orchestrator.dependencies import note_wait
 from swarmlet.manager.orchestrator.kept_tasks import plan_kept_tasks
 from swarmlet.manager.orchestrator.last_good import fallback_model
 from swarmlet.manager.orchestrator.replacement import Handover, handover_of, keeps_old_task, pair_of
-from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until, leftovers, why_held
+from swarmlet.manager.orchestrator.stand_ins import awaited_until, leftovers, why_held, why_no_stand_in
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     is_over,
@@ -32,7 +32,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
-from swarmlet.placement.overlap import exclude_each_other, guarded_share
+from swarmlet.placement.overlap import STAND_IN_DELAY, exclude_each_other, guarded_share
 from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, may_follow, successors_of
@@ -157,6 +157,10 @@ def _waits_for_lost(context: PlanContext, task: pb.Task, predecessor: pb.Task) -
     # A task with a claim is on another node only because a user has sent it there.
     if node is None or claimed_keys(context.view, task):
         return None
+    is_prepared = task.status.state >= pb.TASK_STATE_READY
+    if predecessor.may_return and not is_prepared and why_no_stand_in(context.view, predecessor):
+        # Once a stand-in may start, its predecessor cannot return, so that is not allowed during the pull.
+        return context.now + STOP_WAIT_MAX
     until = awaited_until(context.view, predecessor, node)
     return None if until is None or is_over(until, STAND_IN_DELAY, context.now) else until
 

@@ -16,7 +16,7 @@ from swarmlet.api.taskstate import (
 )
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.restart import is_finally_complete
-from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks
+from swarmlet.manager.orchestrator.stand_ins import absent_tasks
 from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
     NodeFit,
@@ -24,6 +24,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
     was_assigned,
 )
+from swarmlet.placement.overlap import STAND_IN_DELAY
 from swarmlet.rules.services.readiness import is_overdue
 from swarmlet.rules.tasks.slot_tasks import (
     Progress,

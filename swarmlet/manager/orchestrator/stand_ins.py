@@ -6,19 +6,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.manager.orchestrator.tasks import time_of
-from swarmlet.placement.overlap import HAS_DATA, Act, guarded_share, why_no_overlap
+from swarmlet.placement.overlap import HAS_DATA, STAND_IN_DELAY, Act, guarded_share, why_no_overlap
 from swarmlet.rules.data.writers import several_writers_setting
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.volumes import placement_of
-
-STAND_IN_DELAY = timedelta(seconds=30)
-"""How long a node is down before a task that must not run twice starts elsewhere. Docker takes up to 20 s."""
 
 
 def absent_tasks(view: Tables, task: pb.Task) -> list[pb.Task]:

@@ -20,7 +20,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.measured_memory import MeasuredMemory
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
-from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until, why_held
+from swarmlet.manager.orchestrator.stand_ins import absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.kept_room import keep_room, keeps_room
@@ -36,6 +36,7 @@ from swarmlet.manager.scheduler.spread import Ranking
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.placement.filters import FILTERS, NODE_DOWN, VOLUME, Filter, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
+from swarmlet.placement.overlap import STAND_IN_DELAY
 from swarmlet.placement.slot_nodes import slot_nodes
 from swarmlet.rules.data.storage import is_shared, written_paths
 from swarmlet.rules.data.volumes import VolumeKey, has_mounts, volume_names

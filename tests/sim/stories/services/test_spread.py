@@ -228,6 +228,20 @@ async def test_a_task_with_data_is_awaited_for_30_seconds_on_a_full_network(oper
 
 
 @story(on_workers)
+async def test_a_task_with_data_returns_while_its_stand_in_is_being_prepared(
+    operator: MemberOperator,
+) -> None:
+    await create(operator, "db", VOLUME)
+    (task,) = tasks_of(operator, "db")
+    behave(operator, Behaviour(prepare_seconds=20))
+
+    await partition(operator, task.node_id, 40)
+    await asyncio.sleep(20)
+
+    assert [running.id for running in tasks_of(operator, "db")] == [task.id]
+
+
+@story(on_workers)
 async def test_a_rebalance_waits_for_a_start_period(operator: MemberOperator) -> None:
     await set_availability(operator, "pause", "w1", "w2")
     await create(operator, "web", "--replicas 2 --health-cmd true --health-start-period 5m")

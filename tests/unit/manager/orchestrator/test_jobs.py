@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.taskstate import has_completed, is_occupying
 from swarmlet.manager.orchestrator.jobs import JOBS
-from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY
+from swarmlet.placement.overlap import STAND_IN_DELAY
 from tests.builders import (
     NOW,
     a_global_job,
