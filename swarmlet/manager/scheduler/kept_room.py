@@ -17,15 +17,22 @@ from swarmlet.placement.node_set import NodeSet
 from swarmlet.rules.data.storage import storages
 from swarmlet.rules.data.volumes import has_mounts, is_moving
 from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.unnamed_volumes import keeps_unnamed
 from swarmlet.store.volumes import claims_of, ignores_claims, placement_of
 
 
-def keeps_room(view: Tables, task: pb.Task) -> bool:
-    """Whether a pending task is placed before others, because its slot keeps its room on some node."""
-    return bool(task.keeps_room_on or _home_of(view, task))
+def goes_first(view: Tables, node_set: NodeSet, task: pb.Task) -> bool:
+    """Whether a pending task is placed before others, because it returns to the room that its slot has kept.
+
+    A task that cannot return to its data must not come first: it would take the room of another slot.
+    """
+    if task.keeps_room_on:
+        return True
+    home = node_set.accounts.get(_home_of(view, task))
+    return home is not None and takes_tasks(home.node) and Pipeline(task, ROOM_FILTERS).passes(home)
 
 
 def keep_room(view: Tables, node_set: NodeSet, pending: Iterable[pb.Task]) -> Iterator[None]:

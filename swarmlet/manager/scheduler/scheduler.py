@@ -23,7 +23,7 @@ from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.stand_ins import absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.manager.scheduler.kept_room import keep_room, keeps_room
+from swarmlet.manager.scheduler.kept_room import goes_first, keep_room
 from swarmlet.manager.scheduler.memory import FIRST_REPORTS, RECHECK, MemoryRoom, serving_slots
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
@@ -161,7 +161,7 @@ def _place_all(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
         waiting = [task for task in waiting if task.one_off]
     returning, others = list[pb.Task](), list[pb.Task]()
     for number, task in enumerate(waiting, start=1):
-        (returning if keeps_room(context.view, task) else others).append(task)
+        (returning if goes_first(context.view, context.node_set, task) else others).append(task)
         if number % TASKS_AT_A_TIME == 0:
             yield None
     yield from _place_groups(context, returning)

@@ -201,6 +201,23 @@ async def test_a_pending_replica_does_not_take_the_room_of_a_task_with_data(oper
     assert nodes_of(operator, "db") == [task.node_id]
 
 
+@story(on_workers, {"availability": "drain"}, {"availability": "pause"})
+async def test_a_task_that_has_left_its_own_data_does_not_take_the_room_of_another(
+    operator: MemberOperator,
+) -> None:
+    await create(operator, "db", f"--pin-volumes {VOLUME} --reserve-memory 5G")
+    await create(operator, "web", "--replicas 2 --mount type=volume,src=cache,dst=/cache --reserve-memory 5G")
+    (task,), displaced = tasks_of(operator, "db"), tasks_of(operator, "web")[0]
+    await run(operator, f"node update -d --availability {operator.case['availability']} {displaced.node_id}")
+    crash(operator, displaced)
+    await asyncio.sleep(5)
+
+    crash(operator, task)
+    await asyncio.sleep(5)
+
+    assert nodes_of(operator, "db") == [task.node_id]
+
+
 @story(on_workers)
 async def test_a_task_with_data_that_is_not_restarted_frees_its_room(operator: MemberOperator) -> None:
     await create(operator, "db", f"--pin-volumes {VOLUME} --reserve-memory 5G --restart-condition none")
@@ -227,18 +244,18 @@ async def test_a_task_with_data_is_awaited_for_30_seconds_on_a_full_network(oper
     assert (nodes_of(operator, "db") != [task.node_id]) == is_replaced
 
 
-@story(on_workers)
-async def test_a_task_with_data_returns_while_its_stand_in_is_being_prepared(
-    operator: MemberOperator,
-) -> None:
+@story(on_workers, {"seconds": 40}, {"seconds": 58})
+async def test_a_task_with_data_returns_until_its_stand_in_is_prepared(operator: MemberOperator) -> None:
     await create(operator, "db", VOLUME)
     (task,) = tasks_of(operator, "db")
     behave(operator, Behaviour(prepare_seconds=20))
 
-    await partition(operator, task.node_id, 40)
+    await partition(operator, task.node_id, operator.case["seconds"])
+    is_replaced = nodes_of(operator, "db") != []
     await asyncio.sleep(20)
 
-    assert [running.id for running in tasks_of(operator, "db")] == [task.id]
+    (running,) = tasks_of(operator, "db")
+    assert is_replaced == (running.id != task.id) == (operator.case["seconds"] > 50)
 
 
 @story(on_workers)
