@@ -20,9 +20,7 @@ from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)
 FAILURES_MAX = 5
-"""A revision keeps failing on a node once it has failed there this many times within the window."""
-
-_WINDOW_SECONDS = FAILURES_WINDOW.total_seconds()
+"""A revision keeps failing on a node once it has failed there this many times within its window."""
 
 
 class NodeFailures(NamedTuple):
@@ -43,22 +41,26 @@ class FailureLog:
     def __init__(self) -> None:
         self._failures: dict[tuple[str, int], dict[str, list[tuple[float, str]]]] = {}
         """The times and task ids of the last FAILURES_MAX, by service id and spec version, and by node id."""
+        self._kept_until: dict[tuple[str, int], float] = {}
+        """When each revision's last failure leaves its window."""
         self._forgotten_at = 0.0
 
     def add(self, task: pb.Task) -> None:
         """Records a task that has failed or was rejected. It counts once, however often it is added."""
-        by_node = self._failures.setdefault((task.service_id, task.spec_version.index), {})
+        revision, at = (task.service_id, task.spec_version.index), ended_at(task).timestamp()
+        self._kept_until[revision] = max(self._kept_until.get(revision, 0.0), at + _window_seconds(task))
+        by_node = self._failures.setdefault(revision, {})
         failures = by_node.get(task.node_id, [])
         if all(task_id != task.id for _, task_id in failures):
-            by_node[task.node_id] = sorted([*failures, (ended_at(task).timestamp(), task.id)])[-FAILURES_MAX:]
+            by_node[task.node_id] = sorted([*failures, (at, task.id)])[-FAILURES_MAX:]
 
     def of(self, view: Tables, task: pb.Task, now: datetime, *, is_only_replica: bool) -> NodeFailures:
         """Returns the failures of the task's revision.
 
         An only replica has no other one to be compared with, nor a spread to lose, so it tries other nodes.
         """
-        window_start = now.timestamp() - _WINDOW_SECONDS
-        self._forget_before(window_start)
+        window_start = now.timestamp() - _window_seconds(task)
+        self._forget(now.timestamp())
         last_at, failing_since = {}, {}
         for node_id, failures in self._failures.get((task.service_id, task.spec_version.index), {}).items():
             (first, _), (last, _) = failures[0], failures[-1]
@@ -71,15 +73,17 @@ class FailureLog:
         works_since = 0.0 if is_only_replica else _works_since(view, task.service_id, last_at)
         return NodeFailures(last_at, {node_id for node_id, at in failing_since.items() if at >= works_since})
 
-    def _forget_before(self, window_start: float) -> None:
-        """Drops the revisions that have not failed within the window, once in each window."""
-        if abs(window_start - self._forgotten_at) >= _WINDOW_SECONDS:
-            self._forgotten_at = window_start
-            self._failures = {
-                revision: by_node
-                for revision, by_node in self._failures.items()
-                if any(failures[-1][0] > window_start for failures in by_node.values())
-            }
+    def _forget(self, now: float) -> None:
+        """Drops the revisions that have not failed within their window, once in each FAILURES_WINDOW."""
+        if abs(now - self._forgotten_at) >= FAILURES_WINDOW.total_seconds():
+            self._forgotten_at = now
+            self._kept_until = {revision: end for revision, end in self._kept_until.items() if end > now}
+            self._failures = {revision: self._failures[revision] for revision in self._kept_until}
+
+
+def _window_seconds(task: pb.Task) -> float:
+    """Returns for how long the task's failure counts: longer if a growing delay keeps the failures apart."""
+    return FAILURES_WINDOW.total_seconds() + (FAILURES_MAX - 1) * task.spec.restart_policy.max_delay_ns / 1e9
 
 
 def _works_since(view: Tables, service_id: str, failed_at: Mapping[str, float]) -> float:

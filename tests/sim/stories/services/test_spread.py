@@ -104,6 +104,20 @@ async def test_a_replica_leaves_a_node_where_only_it_fails_without_any_history(
 
 
 @story(on_workers)
+async def test_a_replica_leaves_a_node_where_only_it_fails_with_a_growing_delay(
+    operator: MemberOperator,
+) -> None:
+    behave(operator, Behaviour(start_seconds=20))
+    behave(operator, CRASHING, "w0")
+
+    await create(operator, "web", "-d --replicas 3 --restart-delay 5s --restart-max-delay 2m")
+    await asyncio.sleep(600)
+
+    assert sorted(set(nodes_of(operator, "web"))) == ["w1", "w2"]
+    assert len(nodes_of(operator, "web")) == 3
+
+
+@story(on_workers)
 async def test_a_zone_keeps_its_replica_through_scaling_and_the_loss_of_a_node(
     operator: MemberOperator,
 ) -> None:
