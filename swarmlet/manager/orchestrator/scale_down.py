@@ -8,13 +8,9 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_ready
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.placement.slot_nodes import slot_nodes
-from swarmlet.rules.nodes.spread import spread_labels, surplus_ranks
 from swarmlet.rules.services.identity import has_identity
+from swarmlet.rules.tasks.removal_order import BAD_REVISION, IDLE, removal_order
 from swarmlet.rules.tasks.slot_tasks import SlotTasks
-from swarmlet.store.volumes import unnamed_data
-
-_IDLE, _BAD_REVISION = 1, 2
-"""A slot's faults, which add up. The slots with the highest sum are removed first."""
 
 
 def surplus_slots(
@@ -31,26 +27,16 @@ def surplus_slots(
     if has_identity(template):
         return sorted(slots, key=lambda slot: slot.number)[-count:]
     faults = {}
-    has_data = bool(context.data)
     for slot in slots:
         is_idle = not any(_serves(context, task) for task in (*slot.current, *slot.outdated))
         is_bad = context.is_paused and not context.is_good(slot.task)
-        faults[slot.number] = _IDLE * is_idle + _BAD_REVISION * is_bad
-        has_data = has_data or bool(unnamed_data(context.view, slot.task))
+        faults[slot.number] = IDLE * is_idle + BAD_REVISION * is_bad
         yield
     node_ids = yield from slot_nodes((task for slot in slots for task in slot.tasks), context.node)
     nodes = {number: node for number, node_id in node_ids.items() if (node := context.node(node_id))}
-    if has_data:
-        # Whose data stays behind must not depend on labels, or on where an idle replica is being tried.
-        serving = {number: node for number, node in nodes.items() if not faults[number] & _IDLE}
-        ranks = yield from surplus_ranks(serving, [], {})
-    else:
-        ranks = yield from surplus_ranks(nodes, spread_labels(template), faults)
-
-    def expendability(slot: SlotTasks) -> tuple[int, bool, tuple[int, ...]]:
-        return faults[slot.number], slot.number not in ranks, ranks.get(slot.number, (slot.number,))
-
-    return sorted(slots, key=expendability)[-count:]
+    tasks = {slot.number: slot.task for slot in slots}
+    numbers = set((yield from removal_order(template, tasks, nodes, faults))[:count])
+    return [slot for slot in slots if slot.number in numbers]
 
 
 def _serves(context: PlanContext, task: pb.Task) -> bool:

@@ -5,7 +5,6 @@ For the preview of a plan, and for the manager that tries to place the new tasks
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count, islice
@@ -19,6 +18,7 @@ from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import is_shutting_down
 from swarmlet.rules.services.identity import has_identity
 from swarmlet.rules.services.revision import Revision, has_gates, is_rotation, revision_digest
+from swarmlet.rules.tasks.removal_order import IDLE, removal_order
 from swarmlet.rules.tasks.slot_tasks import Key, Phase, SlotTasks, group_slots, slot_of
 
 Slot = Key
@@ -71,7 +71,7 @@ def task_changes(
         missing = spec.mode.replicated.replicas - len(taken)
         free_slots = ((number, "") for number in count(1) if (number, "") not in taken)
         changes.created = list(islice(free_slots, max(missing, 0)))
-        order = sorted(taken, reverse=True) if has_identity(spec.task_template) else _by_expendability(taken)
+        order = _by_expendability(taken, spec.task_template, nodes) if missing < 0 else []
         changes.removed = [taken.pop(slot) for slot in order[: max(-missing, 0)]]
     for task in taken.values():
         (changes.replaced if revision.is_outdated(task) else changes.kept).append(task)
@@ -135,14 +135,21 @@ def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.
     return {slot_of(slot.newest): (slot.current or slot.outdated or [slot.last])[-1] for slot in taken}
 
 
-def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:
-    """Sorts slots in the order of a scale-down: idle ones first, then those on the nodes with most tasks."""
-    on_node: Counter[str] = Counter()
-    ranks = []
-    for slot, task in taken.items():
-        on_node[task.node_id] += is_ready(task)
-        ranks.append((not is_ready(task), on_node[task.node_id] * is_ready(task), slot))
-    return [slot for *_, slot in sorted(ranks, reverse=True)]
+def _by_expendability(
+    taken: Mapping[Slot, pb.Task], template: pb.TaskSpec, nodes: Mapping[str, pb.Node]
+) -> list[Slot]:
+    """Sorts slots in the order of a scale-down, the first to be removed first."""
+    if has_identity(template):
+        return sorted(taken, reverse=True)
+    tasks = {number: task for (number, _), task in taken.items()}
+    faults = {number: IDLE * (not is_ready(task)) for number, task in tasks.items()}
+    slot_nodes = {number: nodes[task.node_id] for number, task in tasks.items() if task.node_id in nodes}
+    steps = removal_order(template, tasks, slot_nodes, faults)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return [(number, "") for number in end.value]
 
 
 def add_gates(changes: TaskChanges, current: pb.Service | None, spec: pb.ServiceSpec) -> None:

@@ -126,6 +126,29 @@ def test_scaling_down_leaves_the_nodes_evenly_used() -> None:
         assert set(Counter(t.node_id for t in cluster.running()).values()) == {1}
 
 
+@pytest.mark.parametrize(("has_volume", "expected"), [(False, [3]), (True, [4])])
+def test_a_preview_names_the_slots_that_scaling_down_removes(has_volume: bool, expected: list[int]) -> None:
+    web = a_service("web", replicas=4)
+    web.spec.task_template.placement.preferences.add().spread.spread_descriptor = "node.labels.zone"
+    if has_volume:
+        web.spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="v", target="/v")
+    nodes = [a_node(f"n{number}", labels={"zone": zone}) for number, zone in enumerate("aaab")]
+    tasks = [
+        a_task(web, slot=slot, node_id=node.id, state=pb.TASK_STATE_RUNNING)
+        for slot, node in enumerate(nodes, start=1)
+    ]
+    smaller = deepcopy(web.spec)
+    smaller.mode.replicated.replicas = 3
+
+    previewed = task_changes(web.spec, smaller, reversed(tasks), {node.id: node for node in nodes}).removed
+    with Cluster(*nodes, web, *tasks) as cluster:
+        cluster.update_service(replicas=3)
+        cluster.run(2)
+        removed = {1, 2, 3, 4} - {task.slot for task in cluster.running()}
+
+    assert [task.slot for task in previewed] == list(removed) == expected
+
+
 def test_scaling_down_and_up_again_waits_for_the_slots_old_task_to_stop() -> None:
     with Cluster(a_node(), a_service("web", replicas=2)) as cluster:
         cluster.run(1)
