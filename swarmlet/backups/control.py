@@ -86,9 +86,9 @@ class Backups(Control):
 async def list_snapshots(
     view: Tables, restic: Restic, request: pb.ListSnapshotsRequest
 ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
-    found = await restic.snapshots("--host", require_cluster(view).id)
+    all_snapshots = await restic.snapshots("--host", require_cluster(view).id)
     yield pb.ListSnapshotsResponse(
-        snapshots=snapshots_named(view, found, request.service) if request.service else found
+        snapshots=snapshots_named(view, all_snapshots, request.service) if request.service else all_snapshots
     )
 
 

@@ -58,8 +58,8 @@ class Restic:
     async def snapshots(self, *filters: str) -> list[pb.BackupSnapshot]:
         """The snapshots that swarms have made, oldest first. `filters` are options of restic."""
         output = await self.run(["snapshots", "--json", "--no-lock", *filters])
-        listed = await asyncio.to_thread(lambda: list(map(layout.snapshot_of, json.loads(output))))
-        return sorted(filter(None, listed), key=lambda snapshot: snapshot.time.ToNanoseconds())
+        parsed_snapshots = await asyncio.to_thread(lambda: list(map(layout.snapshot_of, json.loads(output))))
+        return sorted(filter(None, parsed_snapshots), key=lambda snapshot: snapshot.time.ToNanoseconds())
 
     async def run(
         self,

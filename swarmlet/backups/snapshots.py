@@ -52,12 +52,12 @@ def choose_source(
     key = key_of(request.name, request.replica)
     if _snapshots_of_volume(view, key, snapshots):
         return choose_snapshot(view, key, snapshots, request, None)
-    found = snapshots_named(view, snapshots, key.name)
-    if not found:
+    candidates = snapshots_named(view, snapshots, key.name)
+    if not candidates:
         raise NotFound(f'no volume or service {key.name} has a backup: see "swarmlet backup ls --snapshots"')
-    if dump := current_dump(found, request):
+    if dump := current_dump(candidates, request):
         return dump
-    volumes = sorted({snapshot.volume for snapshot in found if snapshot.kind == VOLUME})
+    volumes = sorted({snapshot.volume for snapshot in candidates if snapshot.kind == VOLUME})
     if len(volumes) > 1:
         raise InvalidArgument(
             f"service {key.name} has backups of several volumes: name one of {', '.join(volumes)}"
@@ -66,15 +66,15 @@ def choose_source(
 
 
 def current_dump(
-    found: Sequence[pb.BackupSnapshot], request: pb.RestoreVolumeRequest
+    candidates: Sequence[pb.BackupSnapshot], request: pb.RestoreVolumeRequest
 ) -> pb.BackupSnapshot | None:
     """Returns the newest of a service's snapshots up to `request.at`; None unless that is a dump.
 
     The service may have changed its method. Raises NotFound if it began with dumps, after that time.
     """
-    chosen = newest(found, request.at.ToDatetime(UTC) if request.HasField("at") else None)
-    if chosen is None and found and found[0].kind == DUMP:
-        raise NotFound(f"{request.name} has no dump{_too_recent(found)}")
+    chosen = newest(candidates, request.at.ToDatetime(UTC) if request.HasField("at") else None)
+    if chosen is None and candidates and candidates[0].kind == DUMP:
+        raise NotFound(f"{request.name} has no dump{_too_recent(candidates)}")
     return chosen if chosen is not None and chosen.kind == DUMP else None
 
 
@@ -86,12 +86,14 @@ def choose_snapshot(
     node: pb.Node | None,
 ) -> pb.BackupSnapshot:
     """Returns the newest snapshot up to `request.at`: of the volume's files, or a writer's dump."""
-    found = _snapshots_of_volume(view, key, snapshots)
+    candidates = _snapshots_of_volume(view, key, snapshots)
     at = request.at.ToDatetime(UTC) if request.HasField("at") else None
     # A dump of its service's other volumes counts only while it has no backup of its own, as a new volume.
-    own = [snapshot for snapshot in found if key.name in (snapshot.volume or key.name).split("+")]
-    chosen = newest(own, at) or newest(found, at)
-    origins = sorted({snapshot.node for snapshot in found} - {""})
+    volume_snapshots = [
+        snapshot for snapshot in candidates if key.name in (snapshot.volume or key.name).split("+")
+    ]
+    chosen = newest(volume_snapshots, at) or newest(candidates, at)
+    origins = sorted({snapshot.node for snapshot in candidates} - {""})
     if chosen is not None and (chosen.node or request.origin in origins):
         # Each node has had data of its own, so the newest backup may well be another node's.
         claimed = (claim_of(view, key) or pb.VolumeClaim()).spec.hostname.removesuffix(LOST)
@@ -100,10 +102,10 @@ def choose_snapshot(
             raise (NotFound if request.origin else InvalidArgument)(
                 f"volume {key.name} has backups only of {', '.join(origins)}: choose one with --origin"
             )
-        found = [snapshot for snapshot in found if snapshot.node == origin]
-        chosen = newest(found, at)
+        candidates = [snapshot for snapshot in candidates if snapshot.node == origin]
+        chosen = newest(candidates, at)
     if chosen is None:
-        raise NotFound(f"volume {key.name} has no backup{_no_backup_hint(view, key, snapshots, found)}")
+        raise NotFound(f"volume {key.name} has no backup{_no_backup_hint(view, key, snapshots, candidates)}")
     return chosen
 
 
@@ -184,17 +186,20 @@ def _snapshots_of_volume(
     return sorted([*_files_of(key, snapshots), *dumps], key=lambda snapshot: snapshot.time.ToNanoseconds())
 
 
-def _too_recent(found: Sequence[pb.BackupSnapshot]) -> str:
+def _too_recent(candidates: Sequence[pb.BackupSnapshot]) -> str:
     """Returns the end of the error for a time before the oldest snapshot."""
-    return f" that old; its oldest is of {found[0].time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
+    return f" that old; its oldest is of {candidates[0].time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _no_backup_hint(
-    view: Tables, key: VolumeKey, snapshots: Sequence[pb.BackupSnapshot], found: Sequence[pb.BackupSnapshot]
+    view: Tables,
+    key: VolumeKey,
+    snapshots: Sequence[pb.BackupSnapshot],
+    candidates: Sequence[pb.BackupSnapshot],
 ) -> str:
     """Returns the end of the error "volume has no backup", with the likely reason; may be empty."""
-    if found:
-        return _too_recent(found)
+    if candidates:
+        return _too_recent(candidates)
     for other in (other for service in view.services for other in written_keys(view, service)):
         if other.name == key.name and other != key and _snapshots_of_volume(view, other, snapshots):
             command = f"swarmlet volume restore {volume_argument(other)}"

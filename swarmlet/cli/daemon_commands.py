@@ -90,14 +90,14 @@ def _run(options: GlobalOptions, words: Sequence[str]) -> pb.CommandPrinted:
 def _complete(options: GlobalOptions, request: pb.CompleteLineRequest) -> pb.CommandPrinted:
     """Completes a command line like click, which gets the same line and position from the environment."""
     words = split_arg_string(request.line)
-    given, word = words[1 : int(request.position)], words[int(request.position) :][:1]
-    if given and (given[0].startswith("-") or given[0] in _CLIENT_ONLY_GROUPS):
+    earlier_words, word = words[1 : int(request.position)], words[int(request.position) :][:1]
+    if earlier_words and (earlier_words[0].startswith("-") or earlier_words[0] in _CLIENT_ONLY_GROUPS):
         return pb.CommandPrinted()
     shell_class = get_completion_class(request.shell)
     assert shell_class is not None
     shell = shell_class(cli, {"obj": options}, "swarmlet", "")
     try:
-        offered = shell.get_completions(given, word[0] if word else "")
+        offered = shell.get_completions(earlier_words, word[0] if word else "")
     except CliError:
         return pb.CommandPrinted()
     return pb.CommandPrinted(output="\n".join(map(shell.format_completion, offered)) + "\n")

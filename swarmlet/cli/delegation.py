@@ -155,17 +155,17 @@ def _message(fields: Iterable[tuple[int, str | bytes]]) -> bytes:
 
 def _fields(message: bytes) -> dict[int, bytes]:
     """Decodes a protobuf message's string and message fields, by their numbers. Raises ValueError."""
-    found = {}
+    fields = {}
     position = 0
     while position < len(message):
         key, position = _read_varint(message, position)
         size, position = _read_varint(message, position)
         if key & 7 == 2:
-            found[key >> 3] = message[position : position + size]
+            fields[key >> 3] = message[position : position + size]
             position += size
         elif key & 7 != 0:
             raise ValueError(f"a field of type {key & 7}")
-    return found
+    return fields
 
 
 def _varint(number: int) -> bytes:

@@ -24,14 +24,14 @@ dry_run_flags = together(
 )
 
 
-def check_dry_run_flags(given: Mapping[str, Any]) -> None:
+def check_dry_run_flags(flags: Mapping[str, Any]) -> None:
     """Raises CliError for dry-run flags without --dry-run: whoever gives them expects no change."""
     for flag, key in (("--exit-code", "exit_code"), ("--format", "template")):
-        if given[key] not in (None, False) and not given["dry_run"]:
+        if flags[key] not in (None, False) and not flags["dry_run"]:
             raise CliError(f"{flag} can only be used with --dry-run")
 
 
-def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
+def show_preview(preview: Preview, flags: Mapping[str, Any]) -> None:
     """Prints a dry run's preview as --format says. With --exit-code, exits with 2 if it has changes."""
     from swarmlet.cli.output.format_template import Template, to_json
     from swarmlet.cli.output.formatting import echo_rendered
@@ -39,7 +39,7 @@ def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
     from swarmlet.client.terminal import one_line
     from swarmlet.stack.report import as_json, as_text, warnings_of
 
-    template = given["template"]
+    template = flags["template"]
     if template == "json":
         click.echo(to_json(as_json(preview)))
     elif template:
@@ -47,5 +47,5 @@ def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
     else:
         click.echo("\n".join(one_line(line.expandtabs(4)) for line in as_text(preview)))
     attention.warn(warnings_of(preview))
-    if given["exit_code"] and preview.changes:
+    if flags["exit_code"] and preview.changes:
         raise click.exceptions.Exit(CHANGED)

@@ -138,7 +138,7 @@ def completion(args: tuple[str, ...]) -> None:
     """Print the completion script of a shell: eval "$(swarmlet completion bash)" """
     from click.shell_completion import get_completion_class
 
-    found = get_completion_class(args[0])
-    if found is None:
+    completion_class = get_completion_class(args[0])
+    if completion_class is None:
         raise CliError(f"unknown shell {args[0]}: want bash, zsh or fish")
-    click.echo(found(cli, {}, "swarmlet", "_SWARMLET_COMPLETE").source())
+    click.echo(completion_class(cli, {}, "swarmlet", "_SWARMLET_COMPLETE").source())

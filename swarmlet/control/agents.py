@@ -95,8 +95,10 @@ async def request_all(
         try:
             while running := [call for call in calls.values() if not call.done()]:
                 timeout = None if follow is None else RETRY_SECONDS
-                ended, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_EXCEPTION)
-                for call in ended:
+                done_calls, _ = await asyncio.wait(
+                    running, timeout=timeout, return_when=asyncio.FIRST_EXCEPTION
+                )
+                for call in done_calls:
                     call.result()
                 for node_id in () if follow is None else follow():
                     if node_id not in calls:

@@ -262,10 +262,10 @@ def _call_event(view: Tables, call: _Call, changed_service_id: str = "") -> pb.E
     event.actor_id = name
     if service:
         with suppress(SwarmletError):
-            found = find_named(view.services, service)
-            service = found.spec.name
+            stored_service = find_named(view.services, service)
+            service = stored_service.spec.name
             if kind == "service" or not name:
-                event.actor_id, name = found.id, service
+                event.actor_id, name = stored_service.id, service
         if kind != "service":
             event.attributes["service"] = service
     if event.type == "cluster" and (cluster := view.cluster()) is not None:

@@ -121,10 +121,10 @@ class ControlBase(ControlInterface):
         self._prepare(copy)
         return copy
 
-    async def _add_all(self, shown: RepeatedCompositeFieldContainer[T], values: Sequence[T]) -> None:
-        """Appends copies of `values`, without secrets, to `shown`. Yields to the event loop in between."""
+    async def _add_all(self, copies: RepeatedCompositeFieldContainer[T], values: Sequence[T]) -> None:
+        """Appends copies of `values`, without secrets, to `copies`. Yields to the event loop in between."""
         async for value in cooperatively(values):
-            copy = shown.add()
+            copy = copies.add()
             copy.CopyFrom(value)
             self._prepare(copy)
 

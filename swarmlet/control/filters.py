@@ -52,13 +52,13 @@ def has_labels(labels: Mapping[str, str], conditions: Sequence[str]) -> bool:
     return True
 
 
-def read_words(desired: Wanted, key: str, known: Mapping[str, E]) -> list[E]:
-    """Maps the filter values of `key` through `known`. Raises InvalidArgument for an unknown value."""
+def read_words(desired: Wanted, key: str, values_by_word: Mapping[str, E]) -> list[E]:
+    """Looks up each word of the filter `key`. Raises InvalidArgument for an unknown word."""
     values = []
     for word in desired.get(key, ()):
-        if word.lower() not in known:
+        if word.lower() not in values_by_word:
             raise InvalidArgument(f"invalid {key} filter: '{word}'")
-        values.append(known[word.lower()])
+        values.append(values_by_word[word.lower()])
     return values
 
 
@@ -67,16 +67,18 @@ async def matching_names(names: Collection[str], patterns: Sequence[str]) -> set
     if not patterns:
         return set(names)
     try:
-        found = await search_names(patterns, names)
+        matches = await search_names(patterns, names)
     except TimeoutError:
         raise InvalidArgument("the name filter takes too long: use a simpler regular expression") from None
     # A path, such as /srv/c++, need not match itself as an expression.
-    return found.union(name for name in names if has_prefix(name, patterns))
+    return matches.union(name for name in names if has_prefix(name, patterns))
 
 
-async def matching_networks(candidates: Sequence[pb.Network], given: Iterable[pb.Filter]) -> list[pb.Network]:
+async def matching_networks(
+    candidates: Sequence[pb.Network], conditions: Iterable[pb.Filter]
+) -> list[pb.Network]:
     """Returns the networks that match the filters. Raises InvalidArgument."""
-    desired = read_filters(given, frozenset({"id", "name", "driver", "label", "scope", "type"}))
+    desired = read_filters(conditions, frozenset({"id", "name", "driver", "label", "scope", "type"}))
     types = read_words(desired, "type", {"builtin": True, "custom": False})
     names = await matching_names([network.spec.name for network in candidates], desired.get("name", ()))
     drivers, scopes = desired.get("driver", ()), desired.get("scope", ())

@@ -49,11 +49,11 @@ def former_note(view: Tables, node_id: str) -> str:
     others.sort(key=lambda other: other.created_at.ToNanoseconds())
     # An entry is still Ready for some seconds after its host has left. And a host may have a new address.
     at_address = [other for other in others if other.status.addr == node.status.addr]
-    former = at_address or [other for other in others if other.status.state == pb.NODE_STATE_DOWN]
-    if not former:
+    former_nodes = at_address or [other for other in others if other.status.state == pb.NODE_STATE_DOWN]
+    if not former_nodes:
         return ""
     # A join that has failed half-way leaves an entry without labels.
-    labelled = [user_labels(other.spec.labels) for other in former if user_labels(other.spec.labels)]
+    labelled = [user_labels(other.spec.labels) for other in former_nodes if user_labels(other.spec.labels)]
     labels = labelled[-1] if labelled else {}
     flags = [
         f"--label-add {shlex.quote(f'{key}={value}')}"
@@ -61,9 +61,9 @@ def former_note(view: Tables, node_id: str) -> str:
         if key not in node.spec.labels
     ]
     commands = [f"swarmlet node update {' '.join(flags)} {node.id}"] if flags else []
-    commands += [command for other in former for command in removal_commands(other)]
-    entries = " and ".join(f"{other.id} at {other.status.addr}" for other in former)
-    removal = "remove the old entry" if len(former) == 1 else "remove the old entries"
+    commands += [command for other in former_nodes for command in removal_commands(other)]
+    entries = " and ".join(f"{other.id} at {other.status.addr}" for other in former_nodes)
+    removal = "remove the old entry" if len(former_nodes) == 1 else "remove the old entries"
     aim = f"get its labels back and {removal}" if flags else removal
     return (
         f"The swarm already lists {node.description.hostname} as {entries}.\n"

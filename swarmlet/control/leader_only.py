@@ -70,6 +70,6 @@ class LeaderAgents:
 
 
 async def _until_deposed(consensus: Consensus, term: int) -> None:
-    seen = 0
+    change_count = 0
     while consensus.is_leader and consensus.term == term:
-        seen = await consensus.leadership(seen)
+        change_count = await consensus.leadership(change_count)

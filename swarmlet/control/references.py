@@ -58,22 +58,22 @@ def find_slot(view: Tables, reference: str) -> list[pb.Task] | None:
     None when the reference names something else.
     """
     # Services' names have no dots, unlike many hostnames.
-    name, _, place = reference.partition(".")
+    name, _, slot_name = reference.partition(".")
     service = view.services.by_name(name)
     if service is None:
         return None
-    if one_off := [task for task in view.tasks.find("one_off", service.id) if place_of(task) == place]:
+    if one_off := [task for task in view.tasks.find("one_off", service.id) if place_of(task) == slot_name]:
         return one_off
     tasks = view.tasks.find("service", service.id)
-    if place.isdecimal():
-        return [task for task in tasks if str(task.slot) == place]
-    return [task for task in tasks if not task.slot and _is_on(view, task, place)] or None
+    if slot_name.isdecimal():
+        return [task for task in tasks if str(task.slot) == slot_name]
+    return [task for task in tasks if not task.slot and _is_on(view, task, slot_name)] or None
 
 
-def _is_on(view: Tables, task: pb.Task, place: str) -> bool:
-    """Whether the task's node has `place` as its id or hostname."""
+def _is_on(view: Tables, task: pb.Task, slot_name: str) -> bool:
+    """Whether the task's node has `slot_name` as its id or hostname."""
     node = view.nodes.get(task.node_id)
-    return task.node_id == place or (node is not None and node.description.hostname == place)
+    return task.node_id == slot_name or (node is not None and node.description.hostname == slot_name)
 
 
 def find_service_or_tasks(view: Tables, reference: str) -> tuple[pb.Service | None, list[pb.Task]]:
@@ -114,13 +114,13 @@ def _find(table: Table[T], reference: str, named: list[T]) -> T:
     exact = table.get(reference)
     if exact is not None:
         return exact
-    found = named or table.by_id_prefix(reference)
-    if not found:
+    matches = named or table.by_id_prefix(reference)
+    if not matches:
         raise NotFound(f"{table.kind} {reference} not found")
-    if len(found) > 1:
-        text = f"{table.kind} {reference} is ambiguous ({len(found)} matches found)"
+    if len(matches) > 1:
+        text = f"{table.kind} {reference} is ambiguous ({len(matches)} matches found)"
         # A longer prefix helps with ids; with a name only the ids do.
-        listed = ", ".join(sorted(map(_described, named[:LISTED_MAX])))
-        advice = _removal_advice(named[:LISTED_MAX])
-        raise InvalidArgument(f"{text}: use an id: {listed}{advice}" if listed else text)
-    return found[0]
+        candidates_text = ", ".join(sorted(map(_described, named[:LISTED_MAX])))
+        hint = _removal_advice(named[:LISTED_MAX])
+        raise InvalidArgument(f"{text}: use an id: {candidates_text}{hint}" if candidates_text else text)
+    return matches[0]

@@ -18,8 +18,8 @@ def remedy_for_pause(service: pb.Service) -> str:
     """Returns advice on which command to run after the service's update has paused."""
     name = service.spec.name
     if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
-        left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
-        return f"{left}. Deploy again, or run `swarmlet service update {name}`, to try again"
+        tasks_note = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
+        return f"{tasks_note}. Deploy again, or run `swarmlet service update {name}`, to try again"
     resume = ""
     if service.update_status.failed_before_start:
         resume = f". Once the cause is fixed, `swarmlet service update {name}` resumes it"

@@ -16,12 +16,12 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
 
-def feature_level(known: int = FEATURE_LEVEL) -> ClusterController:
+def feature_level(own_level: int = FEATURE_LEVEL) -> ClusterController:
     """Returns the controller that raises the swarm's feature level.
 
-    `known` is the highest level that this manager supports.
+    `own_level` is the highest level that this manager supports.
     """
-    return ClusterController("feature-level", _concerns, partial(_due, known))
+    return ClusterController("feature-level", _concerns, partial(_due, own_level))
 
 
 def _concerns(change: ObjectChange) -> bool:
@@ -30,10 +30,10 @@ def _concerns(change: ObjectChange) -> bool:
     return is_first or change.differs(_level_of)
 
 
-def _due(known: int, cluster: pb.Cluster, view: Tables, _: datetime) -> Step | None:
+def _due(own_level: int, cluster: pb.Cluster, view: Tables, _: datetime) -> Step | None:
     """Returns a step that raises the feature level to what all managers support, if that is higher."""
     levels = (level for node in view.nodes if (level := _level_of(node)) is not None)
-    common = min([known, *levels])
+    common = min([own_level, *levels])
 
     def raise_level(changed: pb.Cluster) -> None:
         changed.feature_level = common

@@ -218,10 +218,10 @@ class ReconcileLoop:
 
     async def _gather(self, steps: Iterator[T | None]) -> list[T]:
         """Runs the steps, a few in each turn of the event loop, and returns what they yield."""
-        found: list[T] = []
-        while await self._store.time_slicer.run(partial(_take_some, steps, found)):
+        results: list[T] = []
+        while await self._store.time_slicer.run(partial(_take_some, steps, results)):
             pass
-        return found
+        return results
 
     def _timed(self, steps: Iterator[Edit | None]) -> Iterator[Edit | None]:
         """Yields the steps, and records their duration without the pauses in between."""
@@ -279,13 +279,13 @@ class ReconcileLoop:
         self._enqueue(due)
 
 
-def _take_some(steps: Iterator[T | None], found: list[T]) -> bool:
-    """Runs steps for a few milliseconds, and appends their results to `found`. Returns whether any remain."""
+def _take_some(steps: Iterator[T | None], results: list[T]) -> bool:
+    """Runs steps for a few milliseconds, and appends to `results`. Returns whether any remain."""
     loop = asyncio.get_running_loop()
     pause_at = loop.time() + PLANNING_SECONDS_MAX
     for step in steps:
         if step is not None:
-            found.append(step)
+            results.append(step)
         if loop.time() > pause_at:
             return True
     return False

@@ -27,9 +27,10 @@ class UsageCache:
 
     def note(self, node_id: str, tasks: Iterable[pb.TaskUsage], at: datetime) -> None:
         """Records a node's report; tasks that are not in it any more are forgotten."""
-        known = self._tasks_of.pop(node_id, {})
+        earlier_samples = self._tasks_of.pop(node_id, {})
         current = {
-            task.task_id: [*_recent(known.get(task.task_id, ()), at), (at, task.nano_cpus)] for task in tasks
+            task.task_id: [*_recent(earlier_samples.get(task.task_id, ()), at), (at, task.nano_cpus)]
+            for task in tasks
         }
         if current:
             self._tasks_of[node_id] = current

@@ -75,9 +75,9 @@ class Feed(SharedPoller):
         """The current problems, inside a `wanted` block; None until the cluster has been read."""
         return self._view_model.problems if self._era else None
 
-    async def frames(self, seen: str = "") -> AsyncGenerator[Frame, None]:
-        """Yields the frames after `seen`, the mark of the reader's last frame; or first everything."""
-        era, _, text = seen.partition(".")
+    async def frames(self, last_mark: str = "") -> AsyncGenerator[Frame, None]:
+        """Yields the frames after `last_mark`, the mark of the reader's last frame; or first everything."""
+        era, _, text = last_mark.partition(".")
         number = int(text) if text.isdecimal() and len(text) < 19 else 0
         with self.wanted():
             while True:

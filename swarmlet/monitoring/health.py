@@ -175,8 +175,8 @@ def health_of(
         explaining += (
             task for task in errors if task.spec_version.index == service["version"] or is_desired_up(task)
         )
-    own = (task for task in failures if is_job or not task.status.interrupted)
-    health.failed = sum(now - since_of(task) < FAILURE_SECONDS for task in own)
+    own_failures = (task for task in failures if is_job or not task.status.interrupted)
+    health.failed = sum(now - since_of(task) < FAILURE_SECONDS for task in own_failures)
     last = max((task for task in reversed(explaining) if task.status.err), key=since_of, default=None)
     # Otherwise the service ran well in between.
     if last is not None and health.waiting_since - since_of(last) <= FAILURE_SECONDS:

@@ -60,8 +60,8 @@ async def managers_of(node: Node) -> list[pb.Node]:
     """The swarm's managers; none if this one cannot list them."""
     only_managers = pb.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
     try:
-        found = (await node.control(STALE).list_nodes(only_managers)).nodes
+        nodes = (await node.control(STALE).list_nodes(only_managers)).nodes
     except SwarmletError as error:
         log.debug("the managers cannot be listed", reason=error.message)
         return []
-    return [manager for manager in found if manager.HasField("manager_status")]
+    return [manager for manager in nodes if manager.HasField("manager_status")]

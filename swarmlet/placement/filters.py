@@ -153,8 +153,8 @@ def _network_configuration(task: pb.Task) -> Check | None:
     )
 
     def check(account: NodeInfo) -> Collection[str]:
-        known = account.node.description.engine.config_networks
-        return [f'--config-only network "{name}"' for name in templates if name not in known]
+        node_networks = account.node.description.engine.config_networks
+        return [f'--config-only network "{name}"' for name in templates if name not in node_networks]
 
     return check if templates else None
 

@@ -27,8 +27,8 @@ class HostFinder:
         `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError with all failures.
         """
         nodes = {node.id: node for node in self._client.find(pb.Node)}
-        known = {name for node in nodes.values() for name in (node.id, node.description.hostname)}
-        named = [self._client.get(pb.Node, name) for name in names if name in known]
+        node_names = {name for node in nodes.values() for name in (node.id, node.description.hostname)}
+        named = [self._client.get(pb.Node, name) for name in names if name in node_names]
         hosts: dict[str, Host] = {}
 
         def add_host(host: Host) -> None:
@@ -40,7 +40,7 @@ class HostFinder:
             if is_due(node) and node.id not in hosts:
                 hosts[node.id] = self.host_of(node)
 
-        failures = failures_of(add_host, hosts_from(name for name in names if name not in known))
+        failures = failures_of(add_host, hosts_from(name for name in names if name not in node_names))
         fail_with(failures + failures_of(add_node, named if names else nodes.values()))
         return hosts
 
@@ -53,10 +53,8 @@ class HostFinder:
                 return host
             except CliError as error:
                 failures.append(str(error))
-        advice = (
-            f"If {node.description.hostname} is reached another way, give that: {self._command} USER@HOST"
-        )
-        raise CliError("\n".join([*failures, advice]))
+        hint = f"If {node.description.hostname} is reached another way, give that: {self._command} USER@HOST"
+        raise CliError("\n".join([*failures, hint]))
 
     def destinations_of(self, node: pb.Node) -> list[str]:
         """Returns the node's ssh destinations, the likeliest first.
@@ -67,32 +65,34 @@ class HostFinder:
         label = node.spec.labels.get(SSH_LABEL, "")
         if self._client.remote is None:
             return [label or node.status.addr]
-        own = self._client.remote
-        user, _, place = label.rpartition("@")
+        own_remote = self._client.remote
+        user, _, label_host = label.rpartition("@")
         at_address, at_place = (
-            f"{own.user}@{target}".removeprefix("@") for target in (node.status.addr, place)
+            f"{own_remote.user}@{target}".removeprefix("@") for target in (node.status.addr, label_host)
         )
         manager_label = self._client.get(pb.Node, "self").spec.labels.get(SSH_LABEL, "")
         if not label:
-            found = [at_address]
-        elif manager_label == str(own):
-            found = [label]
+            destinations = [at_address]
+        elif manager_label == str(own_remote):
+            destinations = [label]
         elif manager_label.rpartition("@")[0] == user:
             # The node was added with the same login as the manager, so this user's probably works on both.
-            found = [at_place, label, at_address]
+            destinations = [at_place, label, at_address]
         else:
-            found = [label, at_place, at_address]
-        return [self.context_hosts[node.id], *found] if node.id in self.context_hosts else found
+            destinations = [label, at_place, at_address]
+        return [self.context_hosts[node.id], *destinations] if node.id in self.context_hosts else destinations
 
     @functools.cached_property
     def context_hosts(self) -> dict[str, str]:
         """The hosts of the context that answer, by their nodes' ids."""
-        found = {}
+        hosts_by_node = {}
         for url in self._options.choose()[0].split(","):
             with contextlib.suppress(CliError):
                 daemon = self._options._replace(host=url, context="").connect()
-                found[daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).node_id] = str(daemon.remote)
-        return found
+                hosts_by_node[daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).node_id] = str(
+                    daemon.remote
+                )
+        return hosts_by_node
 
 
 def _check(host: Host, node_ids: Sequence[str]) -> str:

@@ -73,9 +73,11 @@ class DrainProgress:
                 self._moved[task.service_id, task.slot] = task
         if not self._remaining:
             return ""
-        kept = {task.service_id for task in self._remaining if is_running(task)}
+        running_service_ids = {task.service_id for task in self._remaining if is_running(task)}
         services = (
-            [service for service in self._client.find(pb.Service) if service.id in kept] if kept else []
+            [service for service in self._client.find(pb.Service) if service.id in running_service_ids]
+            if running_service_ids
+            else []
         )
         waits = [
             describe_wait(service.budget_wait) for service in services if service.HasField("budget_wait")

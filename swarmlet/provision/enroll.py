@@ -152,7 +152,7 @@ def add_nodes(
     cluster = client.get(pb.Cluster)
     if (running := client.read(client.local.Info, pb.SwarmInfoRequest()).version) != version.current():
         warn([f"WARNING: new nodes get version {version.current()}, and the manager has {running}"])
-    former: dict[Host, list[pb.Node]] = {}
+    former_nodes: dict[Host, list[pb.Node]] = {}
     context_lock = threading.Lock()
     records = {host: CommandRecord(client, f"host {str(host).rpartition('@')[2]}") for host in hosts}
 
@@ -162,7 +162,7 @@ def add_nodes(
             host.check_new()
         else:
             _check_member(client, options, host, cluster.id, role)
-        former[host] = replace.find_former(client, host)
+        former_nodes[host] = replace.find_former(client, host)
 
     def add(host: Host) -> None:
         client = records[host].client
@@ -172,14 +172,16 @@ def add_nodes(
             host.admit()
         # Fails if the command was superseded during the long installation: hosts do not check that.
         records[host].update()
-        node = _enroll(client, options, host, request, role or replace.role_of(former[host]), former[host])
+        node = _enroll(
+            client, options, host, request, role or replace.role_of(former_nodes[host]), former_nodes[host]
+        )
         with host.step("update the context"), context_lock:
             if node.spec.role == pb.NODE_ROLE_MANAGER:
                 _add_to_context(options, host)
-            for former_node in former[host]:
+            for former_node in former_nodes[host]:
                 _remove_from_context(options, host, former_node)
         with host.step("remove the former node"):
-            for former_node in former[host]:
+            for former_node in former_nodes[host]:
                 replace.remove(client, former_node, node)
         records[host].finish()
         role_name = word_of(pb.NodeRole, node.spec.role)
@@ -193,7 +195,7 @@ def add_nodes(
     fail_with(failures_of(_log_in, hosts))
     # Nothing is changed unless all can be added.
     fail_with(parallel_failures_of(check, hosts))
-    replace.check_distinct(former.values())
+    replace.check_distinct(former_nodes.values())
     with ExitStack() as open_records:
         for record in records.values() if is_recorded else ():
             open_records.enter_context(record).begin()
@@ -253,16 +255,16 @@ def _check_member(client: Client, options: GlobalOptions, host: Host, cluster_id
         if host.membership.cluster_id != cluster_id:
             raise Refused(f'it is part of another swarm. To take it out of that one, run {leave}"')
         try:
-            found = client.get(pb.Node, host.membership.node_id)
+            stored_node = client.get(pb.Node, host.membership.node_id)
         except NotFound:
             raise Refused(f'it was removed from this swarm: first run {leave} --force"') from None
         hint = (
             f'To make it a node of its own, run {leave} --force", give it another hostname, and add it '
             "again. It keeps the copied volumes"
         )
-        check_no_clone(options, host, found, hint)
-        if role == "worker" and found.spec.role == pb.NODE_ROLE_MANAGER:
-            raise Refused(f'it is a manager: run "swarmlet node demote {found.description.hostname}"')
+        check_no_clone(options, host, stored_node, hint)
+        if role == "worker" and stored_node.spec.role == pb.NODE_ROLE_MANAGER:
+            raise Refused(f'it is a manager: run "swarmlet node demote {stored_node.description.hostname}"')
 
 
 def _lacks_session(options: GlobalOptions, host: Host) -> bool:
@@ -281,10 +283,12 @@ def _lacks_session(options: GlobalOptions, host: Host) -> bool:
 def _context_for(host: Host, name: str) -> tuple[str, list[str]]:
     """The name of the context for a swarm's first host, and the hosts that it has now."""
     with user_errors():
-        known = [
+        matching_contexts = [
             context for context in contexts.names() if host.destination.url in contexts.hosts_of(context)
         ]
-        name = name or next(iter(known), re.sub(r"[^\w.-]", "-", host.destination.host).lstrip("_.-"))
+        name = name or next(
+            iter(matching_contexts), re.sub(r"[^\w.-]", "-", host.destination.host).lstrip("_.-")
+        )
         return name, contexts.hosts_of(name)
 
 
@@ -315,12 +319,12 @@ def _enroll(
     host: Host,
     request: pb.SwarmJoinRequest,
     role: str,
-    former: Sequence[pb.Node],
+    former_nodes: Sequence[pb.Node],
 ) -> pb.Node:
     """Joins an installed host to the swarm, and returns its node once that is ready."""
     request = deepcopy(request)
     with host.step("demote the former node"):
-        for former_node in former:
+        for former_node in former_nodes:
             replace.demote(client, host, former_node)
             # Until it has the labels, which constraints may exclude.
             request.availability = pb.NODE_AVAILABILITY_PAUSE
@@ -330,7 +334,7 @@ def _enroll(
         else:
             node_id = host.membership.node_id
             _rejoin_if_expired(client, options, host, client.get(pb.Node, node_id))
-        return _settle(client, host, node_id, is_manager=role == "manager", former=former)
+        return _settle(client, host, node_id, is_manager=role == "manager", former_nodes=former_nodes)
 
 
 def _rejoin_if_expired(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
@@ -369,7 +373,12 @@ def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinReque
 
 
 def _settle(
-    client: Client, host: Host, node_id: str, *, is_manager: bool = False, former: Sequence[pb.Node] = ()
+    client: Client,
+    host: Host,
+    node_id: str,
+    *,
+    is_manager: bool = False,
+    former_nodes: Sequence[pb.Node] = (),
 ) -> pb.Node:
     """Labels the node, promotes it if needed, and waits until it is ready."""
 
@@ -377,15 +386,15 @@ def _settle(
         # A new node may have inherited the label of a former one, from a backup.
         if SSH_LABEL not in node.spec.labels or host.membership is None:
             node.spec.labels[SSH_LABEL] = str(host)
-        if former and node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
+        if former_nodes and node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
             node.spec.availability = pb.NODE_AVAILABILITY_ACTIVE
-        node.spec.labels.update({**replace.labels_of(former), **node.spec.labels})
+        node.spec.labels.update({**replace.labels_of(former_nodes), **node.spec.labels})
         if is_manager:
             node.spec.role = pb.NODE_ROLE_MANAGER
 
-    found = client.get(pb.Node, node_id)
-    edit(desired := deepcopy(found))
-    if desired != found:
+    stored_node = client.get(pb.Node, node_id)
+    edit(desired := deepcopy(stored_node))
+    if desired != stored_node:
         client.update(pb.Node, node_id, edit)
     wait_until(lambda: why_not_ready(client.get(pb.Node, node_id)), _READY_TIMEOUT_SECONDS)
     return client.get(pb.Node, node_id)
@@ -399,13 +408,15 @@ def _add_to_context(options: GlobalOptions, host: Host) -> None:
         host.say(f'added to the context "{name}"')
 
 
-def _remove_from_context(options: GlobalOptions, host: Host, former: pb.Node) -> None:
+def _remove_from_context(options: GlobalOptions, host: Host, former_node: pb.Node) -> None:
     """Removes the destination of a former node, unless it leads to the host that replaces it."""
     hosts, name = options.choose()
     if name and hosts.startswith("ssh://"):
-        own = {host.destination.host, host.hostname, *host.addresses}
+        host_names = {host.destination.host, host.hostname, *host.addresses}
         urls = hosts.split(",")
-        kept = [url for url in urls if not leads_to(url, former) or session.parse(url).host in own]
-        if kept and kept != urls:
+        kept_urls = [
+            url for url in urls if not leads_to(url, former_node) or session.parse(url).host in host_names
+        ]
+        if kept_urls and kept_urls != urls:
             with user_errors():
-                contexts.save(name, kept)
+                contexts.save(name, kept_urls)

@@ -118,8 +118,8 @@ class Host:
         except StepFailed:
             raise
         except (CliError, SwarmletError, OSError) as error:
-            advice = "" if isinstance(error, Refused) else f"\n{RUN_AGAIN}"
-            raise StepFailed(f'{self}: failed at the step "{what}": {error}{advice}') from None
+            hint = "" if isinstance(error, Refused) else f"\n{RUN_AGAIN}"
+            raise StepFailed(f'{self}: failed at the step "{what}": {error}{hint}') from None
 
     @functools.cached_property
     def login(self) -> Login:
@@ -235,8 +235,10 @@ class Host:
     def uninstall(self, *, force: bool) -> None:
         """Runs `system uninstall`, and removes the releases. Raises StepFailed."""
         with self.step("uninstall Swarmlet"):
-            kept = self._run("uninstall", *["--force"] * force)["kept"].split()
-        self.say(f"uninstalled Swarmlet; kept {', '.join([*kept, 'the engine with its images and volumes'])}")
+            kept_paths = self._run("uninstall", *["--force"] * force)["kept"].split()
+        self.say(
+            f"uninstalled Swarmlet; kept {', '.join([*kept_paths, 'the engine with its images and volumes'])}"
+        )
 
     def pull(self, image: str) -> None:
         """Pulls the image unless the engine has it. Raises CliError."""
@@ -281,16 +283,18 @@ class Host:
         self._upload([_release().wheel])
         if not (failures := self._try_versions(tested, tags)):
             return
-        own = wheels.installed_versions()
-        untested = [f"{name} {number}" for name, number in own.items() if tested.get(name) != number]
-        if untested and not self._try_versions(own, tags):
+        local_versions = wheels.installed_versions()
+        untested = [
+            f"{name} {number}" for name, number in local_versions.items() if tested.get(name) != number
+        ]
+        if untested and not self._try_versions(local_versions, tags):
             self.say(
                 "WARNING: the tested versions of the dependencies are not available, so it has this "
                 f"computer's: {', '.join(untested)}"
             )
             return
-        advice = "Give the host's pip a package index that it can reach, in /etc/pip.conf"
-        raise CliError("\n".join(["its dependencies cannot be installed.", *failures, advice]))
+        hint = "Give the host's pip a package index that it can reach, in /etc/pip.conf"
+        raise CliError("\n".join(["its dependencies cannot be installed.", *failures, hint]))
 
     def _try_versions(self, versions: Mapping[str, str], tags: Sequence[str]) -> list[str]:
         """Installs the release with these dependencies. Returns the failures, or nothing after a success.

@@ -85,9 +85,9 @@ def _why_not_back(client: Client, host: Host) -> str:
 def _broken_nodes(client: Client, options: GlobalOptions, names: Sequence[str]) -> list[Host]:
     """Returns the broken hosts of this swarm: of the nodes that are not Ready, and those named by a login."""
     nodes = {node.id: node for node in client.find(pb.Node)}
-    known = {name for node in nodes.values() for name in (node.id, node.description.hostname)}
+    node_names = {name for node in nodes.values() for name in (node.id, node.description.hostname)}
     finder = HostFinder(client, options, "node upgrade")
-    hosts = _broken(name for name in names if name not in known)
+    hosts = _broken(name for name in names if name not in node_names)
     for node in nodes.values():
         is_named = not names or node.id in names or node.description.hostname in names
         if is_named and node.status.state != pb.NODE_STATE_READY:
@@ -100,14 +100,14 @@ def _broken_nodes(client: Client, options: GlobalOptions, names: Sequence[str]) 
 
 def _broken(destinations: Iterable[str]) -> list[Host]:
     """Returns the reachable hosts that are in a swarm, and on which Swarmlet does not start; one per node."""
-    found = {}
+    hosts_by_node = {}
     for destination in destinations:
         with suppress(CliError):
             (host,) = hosts_from([destination])
             host.check()
             if host.broken is not None and host.broken.node_id:
-                found[host.broken.node_id] = host
-    return list(found.values())
+                hosts_by_node[host.broken.node_id] = host
+    return list(hosts_by_node.values())
 
 
 def _reinstall(host: Host, is_downgrade: Callable[[str], bool]) -> None:

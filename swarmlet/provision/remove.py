@@ -165,19 +165,19 @@ def _other_managers(
             return node_id not in leaving
         return not any(leads_to(url, node) for node in nodes)
 
-    kept = list(filter(stays, urls))
+    kept_urls = list(filter(stays, urls))
     managers = [node for node in client.find(pb.Node) if removal_checks.is_reachable_manager(node)]
     managers = [node for node in managers if node.id not in leaving]
     if any(node.id in finder.context_hosts for node in managers):
-        return kept
-    found: list[str] = []
-    failures = failures_of(lambda node: found.append(finder.host_of(node).destination.url), managers)
-    if not found:
-        advice = 'Name one that stays: "swarmlet -H ssh://USER@HOST node rm ..."'
+        return kept_urls
+    manager_urls: list[str] = []
+    failures = failures_of(lambda node: manager_urls.append(finder.host_of(node).destination.url), managers)
+    if not manager_urls:
+        hint = 'Name one that stays: "swarmlet -H ssh://USER@HOST node rm ..."'
         reasons = [failure.splitlines()[0] for failure in failures]
-        raise CliError("\n".join(["this computer reaches no other manager:", *reasons, advice]))
-    warn([f"Continuing through {', '.join(found)}"])
-    return list(dict.fromkeys([*kept, *found]))
+        raise CliError("\n".join(["this computer reaches no other manager:", *reasons, hint]))
+    warn([f"Continuing through {', '.join(manager_urls)}"])
+    return list(dict.fromkeys([*kept_urls, *manager_urls]))
 
 
 def _remind_of_dns(client: Client, nodes: Sequence[pb.Node]) -> None:
@@ -186,7 +186,7 @@ def _remind_of_dns(client: Client, nodes: Sequence[pb.Node]) -> None:
     At a terminal, it lets the user stop before a node that serves is changed. Raises CliError.
     """
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes
-    names = ", ".join(sorted({listed.route.host for listed in routes}))
+    names = ", ".join(sorted({route_status.route.host for route_status in routes}))
     if not nodes or not (names or any(service.endpoint.ports for service in client.find(pb.Service))):
         return
     servers = ", ".join(f"{node.description.hostname} ({node.status.addr})" for node in nodes)
@@ -217,9 +217,9 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
         fail_with(removal_checks.outages_without(client, [node]))
     moved = _moved_slots(client, node)
 
-    def edit(found: pb.Node) -> None:
-        found.spec.availability = pb.NODE_AVAILABILITY_DRAIN
-        found.spec.labels[_MOVED_LABEL] = ",".join(sorted(moved))
+    def edit(stored_node: pb.Node) -> None:
+        stored_node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+        stored_node.spec.labels[_MOVED_LABEL] = ",".join(sorted(moved))
 
     warn([f"{name}: draining"])
     client.update(pb.Node, node.id, edit)
@@ -298,8 +298,8 @@ def _save_context(options: GlobalOptions, urls: Sequence[str]) -> None:
 def _demote(client: Client, node: pb.Node, settings: Settings) -> None:
     """Demotes the node, and waits until it has no vote. Raises CliError."""
 
-    def edit(found: pb.Node) -> None:
-        found.spec.role = pb.NODE_ROLE_WORKER
+    def edit(stored_node: pb.Node) -> None:
+        stored_node.spec.role = pb.NODE_ROLE_WORKER
 
     if node.spec.role == pb.NODE_ROLE_MANAGER:
         warn([f"{node.description.hostname}: demoting"])

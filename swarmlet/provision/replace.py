@@ -40,22 +40,24 @@ def find_former(client: Client, host: Host) -> list[pb.Node]:
         own_id = host.membership.node_id if host.membership else ""
         others = [node for node in _joined_nodes(client) if node.id != own_id]
         namesakes = [node for node in others if node.description.hostname == host.hostname]
-        former = {node.id: node for node in others if node.status.addr in host.addresses and _is_down(node)}
+        nodes_by_id = {
+            node.id: node for node in others if node.status.addr in host.addresses and _is_down(node)
+        }
         if not all(map(_is_down, namesakes)):
             # A name that several hosts share, such as "debian", identifies none of them.
             host.say(f"WARNING: another node is named {host.hostname} too")
         elif host.membership is None:
-            former |= {node.id: node for node in namesakes}
+            nodes_by_id |= {node.id: node for node in namesakes}
         else:
-            former |= {node.id: node for node in namesakes if _REPLACED_LABEL in node.spec.labels}
-        found = sorted(former.values(), key=lambda node: node.created_at.ToNanoseconds())
-        _check_safe(host, found)
-        return found
+            nodes_by_id |= {node.id: node for node in namesakes if _REPLACED_LABEL in node.spec.labels}
+        former_nodes = sorted(nodes_by_id.values(), key=lambda node: node.created_at.ToNanoseconds())
+        _check_safe(host, former_nodes)
+        return former_nodes
 
 
-def check_distinct(former: Iterable[Sequence[pb.Node]]) -> None:
+def check_distinct(former_nodes: Iterable[Sequence[pb.Node]]) -> None:
     """Raises CliError if several hosts would replace the same node."""
-    nodes = [node for of_host in former for node in of_host]
+    nodes = [node for of_host in former_nodes for node in of_host]
     counts = Counter(node.id for node in nodes)
     if shared := [node for node in nodes if counts[node.id] > 1]:
         raise CliError(
@@ -64,15 +66,17 @@ def check_distinct(former: Iterable[Sequence[pb.Node]]) -> None:
         )
 
 
-def role_of(former: Sequence[pb.Node]) -> str:
+def role_of(former_nodes: Sequence[pb.Node]) -> str:
     """Returns "manager" if one of the former nodes was a manager, else empty."""
-    roles = (node.spec.labels.get(_REPLACED_LABEL) or word_of(pb.NodeRole, node.spec.role) for node in former)
+    roles = (
+        node.spec.labels.get(_REPLACED_LABEL) or word_of(pb.NodeRole, node.spec.role) for node in former_nodes
+    )
     return "manager" if "manager" in roles else ""
 
 
-def labels_of(former: Sequence[pb.Node]) -> dict[str, str]:
+def labels_of(former_nodes: Sequence[pb.Node]) -> dict[str, str]:
     """Returns the user's labels of the newest former node."""
-    return user_labels(former[-1].spec.labels) if former else {}
+    return user_labels(former_nodes[-1].spec.labels) if former_nodes else {}
 
 
 def demote(client: Client, host: Host, node: pb.Node) -> None:
@@ -81,11 +85,11 @@ def demote(client: Client, host: Host, node: pb.Node) -> None:
     The reachable managers keep their votes, so they are a majority of the smaller group too.
     """
 
-    def edit(found: pb.Node) -> None:
-        if not _is_down(found):
+    def edit(stored_node: pb.Node) -> None:
+        if not _is_down(stored_node):
             raise Refused(f"{_describe_node(node)} is no longer Down, and is not replaced")
-        found.spec.labels.setdefault(_REPLACED_LABEL, word_of(pb.NodeRole, found.spec.role))
-        found.spec.role = pb.NODE_ROLE_WORKER
+        stored_node.spec.labels.setdefault(_REPLACED_LABEL, word_of(pb.NodeRole, stored_node.spec.role))
+        stored_node.spec.role = pb.NODE_ROLE_WORKER
 
     def why_not_demoted() -> str:
         is_voter = client.get(pb.Node, node.id).HasField("manager_status")
@@ -133,9 +137,9 @@ def _wait_until_down(client: Client, host: Host) -> None:
             raise Refused(f"{error}. {_how_to_remove(nodes[0])}") from None
 
 
-def _check_safe(host: Host, former: Sequence[pb.Node]) -> None:
+def _check_safe(host: Host, former_nodes: Sequence[pb.Node]) -> None:
     """Raises Refused if one of the former nodes may still run, or if they were different servers."""
-    for node in former:
+    for node in former_nodes:
         answers = node.manager_status.reachability == pb.REACHABILITY_REACHABLE
         if (answers or not is_silent(node)) and node.status.addr not in host.addresses:
             sign = "it answers as a manager" if answers else node.status.message
@@ -144,9 +148,10 @@ def _check_safe(host: Host, former: Sequence[pb.Node]) -> None:
                 f'{sign}\nTo keep both, rename this host: "hostnamectl set-hostname NAME". '
                 + _how_to_remove(node)
             )
-    if len({(node.description.hostname, node.status.addr) for node in former}) > 1:
+    if len({(node.description.hostname, node.status.addr) for node in former_nodes}) > 1:
         raise Refused(
-            f"it has the name or address of several Down nodes: {', '.join(map(_describe_node, former))}. "
+            "it has the name or address of several Down nodes: "
+            f"{', '.join(map(_describe_node, former_nodes))}. "
             'Remove those that it does not replace with "swarmlet node rm --uninstall ID"'
         )
 

@@ -60,9 +60,11 @@ class Repository:
     def read_state(self, host: Host, *, swarm_id: str, at: datetime | None) -> tuple[pb.BackupHeader, bytes]:
         """Returns the newest state up to that time, decrypted on this computer. Raises CliError."""
         host.pull(self.image or layout.DEFAULT_IMAGE)
-        listed = self._restic(host, ["snapshots", "--json", "--tag", layout.STATE], LIST_TIMEOUT_SECONDS)
-        snapshots = filter(None, map(layout.snapshot_of, json.loads(listed)))
-        snapshot = self._choose([found for found in snapshots if found.cluster_id.startswith(swarm_id)], at)
+        listing = self._restic(host, ["snapshots", "--json", "--tag", layout.STATE], LIST_TIMEOUT_SECONDS)
+        snapshots = filter(None, map(layout.snapshot_of, json.loads(listing)))
+        snapshot = self._choose(
+            [candidate for candidate in snapshots if candidate.cluster_id.startswith(swarm_id)], at
+        )
         content = self._restic(host, ["dump", snapshot.id, layout.STATE_PATH], READ_TIMEOUT_SECONDS)
         sealed = file_format.decode(content, f"the state in {self.url}")
         try:

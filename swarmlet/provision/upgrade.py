@@ -49,8 +49,8 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
         names, lambda node: node.description.swarmlet_version != new or is_begun(node)
     )
     if not settings.force:
-        advice = "upgrade this computer, or use --force"
-        refuse_downgrade(((client.get(pb.Node, node_id), new) for node_id in hosts), advice)
+        hint = "upgrade this computer, or use --force"
+        refuse_downgrade(((client.get(pb.Node, node_id), new) for node_id in hosts), hint)
     fail_with(failures_of(Host.check_python, hosts.values()))
     # Before anything is disturbed, as this is what fails most often.
     for host in hosts.values():
@@ -76,11 +76,11 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
         click.echo(f"Nothing to upgrade: the nodes have version {new}.")
 
 
-def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], advice: str) -> None:
+def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], hint: str) -> None:
     """Raises CliError if a node has a newer version than the one that it is to get."""
     fail_with(
         [
-            f"{node.description.hostname} has the newer version {running}, and would get {new}: {advice}"
+            f"{node.description.hostname} has the newer version {running}, and would get {new}: {hint}"
             for node, new in upgrades
             if version_key(running := node.description.swarmlet_version) > version_key(new)
         ]

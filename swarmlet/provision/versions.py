@@ -19,5 +19,5 @@ def finds_outages(node: pb.Node) -> bool:
 
 def version_key(text: str) -> tuple[int, ...]:
     """Parses a version into a sort key: the release's numbers, then the commit's. The default is 0.1."""
-    found = re.match(r"(\d+)\.(\d+)\.(\d+)(?:\+(\d+)\.)?", text)
-    return tuple(int(number or 0) for number in found.groups()) if found else (0, 1, 0, 0)
+    match = re.match(r"(\d+)\.(\d+)\.(\d+)(?:\+(\d+)\.)?", text)
+    return tuple(int(number or 0) for number in match.groups()) if match else (0, 1, 0, 0)

@@ -33,10 +33,10 @@ def wait_until(
 
     The timeout begins again whenever `work_left` returns less than before.
     """
-    deadline, left = time.monotonic() + timeout_seconds, 0
+    deadline, work_count = time.monotonic() + timeout_seconds, 0
     while reason := why_not():
-        before, left = left, work_left()
-        if left < before:
+        before, work_count = work_count, work_left()
+        if work_count < before:
             deadline = time.monotonic() + timeout_seconds
         elif time.monotonic() > deadline:
             raise CliError(f"{reason} after {timeout_seconds:.0f} s")

@@ -79,16 +79,20 @@ def refused_secrets(stack: Stack, state: State, specs: Iterable[pb.ServiceSpec])
     """Errors for the stack's secrets whose data does not suit the services, or the swarm's own settings."""
     view = Tables()
     view.clusters.put(state.cluster)
-    own = {secret.name: secret.data for secret in stack.secrets}
+    data_by_name = {secret.name: secret.data for secret in stack.secrets}
     checks: list[Callable[[], object]] = []
-    for name in sorted(own.keys() - state.same_secrets):
-        checks += (partial(check, view, name, own[name]) for check in CHECKS.secret_change)
+    for name in sorted(data_by_name.keys() - state.same_secrets):
+        checks += (partial(check, view, name, data_by_name[name]) for check in CHECKS.secret_change)
     # The managers check new data against the present users too, even if their next spec differs.
     for spec in (*specs, *(user.spec for user in state.users)):
         for reference in spec.task_template.container_spec.secrets:
-            if reference.env and reference.secret_name in own:
-                checks.append(partial(variable_value, reference, own[reference.secret_name]))
-        checks += (partial(read_passwords, name, own[name]) for name in password_secrets(spec) if name in own)
+            if reference.env and reference.secret_name in data_by_name:
+                checks.append(partial(variable_value, reference, data_by_name[reference.secret_name]))
+        checks += (
+            partial(read_passwords, name, data_by_name[name])
+            for name in password_secrets(spec)
+            if name in data_by_name
+        )
     problems = []
     for run_check in checks:
         try:
@@ -217,10 +221,10 @@ def _order_by_ports(
 ) -> tuple[list[str], list[str]]:
     """Orders the keys so that a port is released before it is taken. Also returns errors for ports in use."""
     ordered: list[str] = []
-    left = list(specs)
-    while left:
+    remaining_keys = list(specs)
+    while remaining_keys:
         refused: dict[str, str] = {}
-        for key in left:
+        for key in remaining_keys:
             spec = specs[key]
             current = existing.get(spec.name) or pb.Service(id=key)
             if current.spec.endpoint_spec != spec.endpoint_spec:
@@ -231,7 +235,7 @@ def _order_by_ports(
                     continue
             view.services.put(pb.Service(id=current.id, spec=spec, endpoint=current.endpoint))
             ordered.append(key)
-        if len(refused) == len(left):
+        if len(refused) == len(remaining_keys):
             return ordered, list(refused.values())
-        left = list(refused)
+        remaining_keys = list(refused)
     return ordered, []

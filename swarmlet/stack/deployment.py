@@ -97,9 +97,9 @@ class Deployment:
         for warning in plan.warnings:
             self._progress.warn(warning)
         for network in plan.networks:
-            made = await self._create("network", network)
-            self._ids["network", network.name] = made.network_id
-            for warning in made.warnings:
+            response = await self._create("network", network)
+            self._ids["network", network.name] = response.network_id
+            for warning in response.warnings:
                 self._progress.warn(warning)
         for payload in plan.payloads:
             self._ids[payload.kind, payload.spec.name] = await self._store(payload)
@@ -259,8 +259,8 @@ class Deployment:
     async def _deploy(self, change: ServiceChange) -> None:
         """Creates the service or updates it if needed, and starts watching its progress."""
         spec, service, is_changed = self._spec_of(change), change.current, change.is_changed
-        if kept := [move.route for move in self._moves_from(service, Handover.KEEPS)]:
-            routes = in_order([*change.spec.endpoint_spec.routes, *kept])
+        if kept_routes := [move.route for move in self._moves_from(service, Handover.KEEPS)]:
+            routes = in_order([*change.spec.endpoint_spec.routes, *kept_routes])
             del spec.endpoint_spec.routes[:]
             spec.endpoint_spec.routes.extend(routes)
         warnings: Sequence[str] = ()

@@ -30,9 +30,9 @@ async def configs_in_use(cluster: Cluster, stack: str, services: Iterable[pb.Ser
     for service in sorted(services, key=lambda service: service.spec.name):
         for reference in service.spec.task_template.container_spec.configs:
             used.setdefault(reference.config_name, []).append(reference.config_id)
-    own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])
+    in_stack = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])
     configs = []
-    for latest in (await cluster("list_configs", filters=[own])).configs:
+    for latest in (await cluster("list_configs", filters=[in_stack])).configs:
         ids = used.get(latest.spec.name, [latest.id])
         # A list has no data.
         configs.append(
@@ -51,9 +51,9 @@ def plan_edit(
     """
     services = {}
     for key, spec in after.services.items():
-        known, current = before.services.get(key, pb.ServiceSpec()), state.services.get(spec.name)
-        if spec != known:
-            services[key] = spec if current is None else merged(known, spec, current.spec)
+        earlier_spec, current = before.services.get(key, pb.ServiceSpec()), state.services.get(spec.name)
+        if spec != earlier_spec:
+            services[key] = spec if current is None else merged(earlier_spec, spec, current.spec)
     attached = {attachment.target for spec in services.values() for attachment in spec.task_template.networks}
     known_configs = {spec.name: spec for spec in before.configs}
     touched = replace(
@@ -66,10 +66,14 @@ def plan_edit(
         configs=[spec for spec in after.configs if spec != known_configs.get(spec.name)],
     )
     validate(project, touched)
-    shown = {config.spec.name: config.spec.data for config in (*state.configs.values(), *in_use)}
+    data_in_use = {config.spec.name: config.spec.data for config in (*state.configs.values(), *in_use)}
     for desired in touched.configs:
-        config, seen = state.configs.get(desired.name), known_configs.get(desired.name, desired)
-        if config is not None and config.spec.data != desired.data and shown[desired.name] != seen.data:
+        config, earlier_config = state.configs.get(desired.name), known_configs.get(desired.name, desired)
+        if (
+            config is not None
+            and config.spec.data != desired.data
+            and data_in_use[desired.name] != earlier_config.data
+        ):
             raise FailedPrecondition(
                 f"config {desired.name} has data that the file did not show: open the stack again, "
                 "or give this config another name"

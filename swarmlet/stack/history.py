@@ -96,18 +96,24 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
     """
     every = [(name, entry) for name, history in histories.items() for entry in history.entries]
     every += [(name, HistoryEntry(history.base, [])) for name, history in histories.items() if history.base]
-    found: list[PastDeployment] = []
+    deployments: list[PastDeployment] = []
     edited: set[str] = set()
     for name, entry in sorted(every, key=lambda pair: pair[1].revision.created_at.ToNanoseconds()):
         revision = entry.revision
         if revision.deployment.stack == stack:
-            if not found or not _repeats(revision.deployment, found[-1][0][1].deployment) or name in edited:
-                found.append([])
+            if (
+                not deployments
+                or not _repeats(revision.deployment, deployments[-1][0][1].deployment)
+                or name in edited
+            ):
+                deployments.append([])
                 edited.clear()
-            found[-1].append((name, revision))
+            deployments[-1].append((name, revision))
         elif is_by_hand(entry):
             edited.add(name)
-        elif found and revision.is_rollback and _goes_beyond(found[-1], histories[name], revision):
+        elif (
+            deployments and revision.is_rollback and _goes_beyond(deployments[-1], histories[name], revision)
+        ):
             edited.update(histories)
     # The changes of a service's oldest revision are unknown.
     restarts = {
@@ -115,10 +121,10 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
         for name, entry in every
         if _is_restart(entry) and entry.revision.number > histories[name].revisions[0].number
     }
-    for index in range(len(found) - 1, 0, -1):
-        if all((name, revision.number) in restarts for name, revision in found[index]):
-            found[index - 1] += found.pop(index)
-    return found
+    for index in range(len(deployments) - 1, 0, -1):
+        if all((name, revision.number) in restarts for name, revision in deployments[index]):
+            deployments[index - 1] += deployments.pop(index)
+    return deployments
 
 
 def truncated_histories(stack: str, histories: Histories, since: PastDeployment) -> list[str]:
@@ -165,15 +171,19 @@ async def read_histories(cluster: Cluster, stack: str) -> Histories:
     Raises SwarmletError.
     """
     services = (await cluster("list_services", status=True)).services
-    own = {service.id: service for service in services if service.spec.labels.get(STACK_LABEL) == stack}
-    if not own:
+    stack_services = {
+        service.id: service for service in services if service.spec.labels.get(STACK_LABEL) == stack
+    }
+    if not stack_services:
         raise NotFound(f"nothing found in stack: {stack}")
-    used = {key for service in own.values() for key in versions_of(service.spec)}
-    found = [
-        service for service in services if service.id in own or used.intersection(versions_of(service.spec))
+    used = {key for service in stack_services.values() for key in versions_of(service.spec)}
+    related_services = [
+        service
+        for service in services
+        if service.id in stack_services or used.intersection(versions_of(service.spec))
     ]
     histories = {}
-    for service in found:
+    for service in related_services:
         response = await cluster("list_revisions", reference=service.id)
         base = response.base if response.HasField("base") else None
         histories[service.spec.name] = ServiceHistory(service, [*history_of(response)], base)
@@ -297,5 +307,5 @@ def is_by_hand(entry: HistoryEntry) -> bool:
 
 def matters(changes: Iterable[Difference]) -> bool:
     """Whether a rollback would undo any of the changes. Restarts, backups and the budget do not count."""
-    kept = ("TaskTemplate.ForceUpdate", "Backup", "DisruptionBudget")
-    return not all(change.path.startswith(kept) for change in changes)
+    ignored_paths = ("TaskTemplate.ForceUpdate", "Backup", "DisruptionBudget")
+    return not all(change.path.startswith(ignored_paths) for change in changes)

@@ -48,9 +48,9 @@ async def overwritten_settings(cluster: Cluster, plan: DeploymentPlan, state: St
         if change.current is None or not change.is_changed:
             continue
         revisions = await cluster("list_revisions", reference=change.current.id)
-        known = [revisions.base] * revisions.HasField("base") + [*revisions.revisions]
+        known_revisions = [revisions.base] * revisions.HasField("base") + [*revisions.revisions]
         planned = pb.ServiceRevision(spec=change.requested, network_names=networks)
-        warnings += _warnings(plan.stack.name, change.current, known, planned)
+        warnings += _warnings(plan.stack.name, change.current, known_revisions, planned)
     return warnings
 
 
@@ -90,11 +90,11 @@ def _warnings(
 def _values_advice(service: pb.Service, revision: pb.ServiceRevision) -> str:
     """Says how to see the settings of the service's current revision, before and after a deployment."""
     name = service.spec.name
-    advice = f'"swarmlet service inspect {name}" shows the values'
+    hint = f'"swarmlet service inspect {name}" shows the values'
     if is_verified(service):
-        return f"{advice}, after the deployment as PreviousSpec"
+        return f"{hint}, after the deployment as PreviousSpec"
     return (
-        f"{advice} until the deployment. Their update has not completed; "
+        f"{hint} until the deployment. Their update has not completed; "
         f'"swarmlet service rollback --to {revision.number} {name}" brings them back'
     )
 

@@ -157,8 +157,10 @@ def make_plan(
     )
     payloads = [*_payload_changes(stack, state)]
     ids = _lasting_ids(state, payloads)
-    kept = {key: _kept_versions(state, spec.name) for key, spec in stack.services.items()}
-    specs = {key: _completed(spec, state, {**ids, **kept[key]}) for key, spec in stack.services.items()}
+    kept_versions = {key: _kept_versions(state, spec.name) for key, spec in stack.services.items()}
+    specs = {
+        key: _completed(spec, state, {**ids, **kept_versions[key]}) for key, spec in stack.services.items()
+    }
     for spec in specs.values() if stack.is_project else ():
         current = state.services.get(spec.name)
         if guarded := current.spec if current is not None else saved_import_guard(state.cluster, spec.name):
@@ -174,7 +176,9 @@ def make_plan(
     }
     problems += [f"service {name} not found" for name in left_out.values() if name not in state.services]
     services = [
-        ServiceChange(key, specs[key], state.services.get(specs[key].name), stack.needs[key], kept[key])
+        ServiceChange(
+            key, specs[key], state.services.get(specs[key].name), stack.needs[key], kept_versions[key]
+        )
         for key in keys
     ]
     other_users = [*_other_users(stack, state, ids, services, removed)]
@@ -285,7 +289,7 @@ def _other_users(
     That includes services that an earlier deployment did not reach. It leaves out those that run once, since
     an update would run them again. They get the new version when they are deployed themselves.
     """
-    own = payloads_of(stack)
+    stack_payloads = payloads_of(stack)
     named = {change.spec.name for change in planned} | {service.spec.name for service in removed}
     users_of: dict[tuple[str, str], list[str]] = {}
     for change in planned:
@@ -293,17 +297,17 @@ def _other_users(
             users_of.setdefault(key, []).append(change.key)
     for service in state.users:
         used = versions_of(service.spec)
-        kept = {
+        kept_versions = {
             key: version_id
             for key, version_id in used.items()
-            if key not in own or version_id in state.same_versions or version_id == ids.get(key)
+            if key not in stack_payloads or version_id in state.same_versions or version_id == ids.get(key)
         }
         would_run_again = runs_once(service) or service.id in state.ended
-        if service.spec.name not in named and kept != used and not would_run_again:
+        if service.spec.name not in named and kept_versions != used and not would_run_again:
             spec = deepcopy(service.spec)
-            refer_by_id(spec, {**ids, **kept})
-            needs = {need for key in used.keys() - kept.keys() for need in users_of.get(key, ())}
-            yield ServiceChange(service.id, spec, service, sorted(needs), kept)
+            refer_by_id(spec, {**ids, **kept_versions})
+            needs = {need for key in used.keys() - kept_versions.keys() for need in users_of.get(key, ())}
+            yield ServiceChange(service.id, spec, service, sorted(needs), kept_versions)
 
 
 def _early_data(state: State, payloads: Sequence[PayloadChange]) -> Iterator[str]:

@@ -180,15 +180,17 @@ async def _preview_services(
 ) -> Preview:
     """Previews the changes of the services, with their effect on tasks, placement and the router."""
     names = {network.id: name for name, network in state.networks.items()}
-    found = [(target, _preview_service(target, names)) for target in targets]
+    target_changes = [(target, _preview_service(target, names)) for target in targets]
     # Only a manager can compare credentials.
-    found = [
-        (target, change) for target, change in found if change.action or _registry_credentials(target.spec)
+    target_changes = [
+        (target, change)
+        for target, change in target_changes
+        if change.action or _registry_credentials(target.spec)
     ]
-    if not found:
+    if not target_changes:
         return Preview([], [])
-    responses, warnings = await _query_manager(cluster, [target for target, _ in found], networks)
-    for target, change in found:
+    responses, warnings = await _query_manager(cluster, [target for target, _ in target_changes], networks)
+    for target, change in target_changes:
         if target.spec is None:
             continue
         response = responses.get(change.name)
@@ -199,11 +201,11 @@ async def _preview_services(
             change.settings.append(_CREDENTIALS)
         if change.action and response is not None:
             warnings += response.warnings
-    found = [(target, change) for target, change in found if change.action]
-    await _add_tasks(cluster, found, state)
+    target_changes = [(target, change) for target, change in target_changes if change.action]
+    await _add_tasks(cluster, target_changes, state)
     changes = [
-        *(change for _, change in found),
-        *await _preview_router(cluster, [target for target, _ in found]),
+        *(change for _, change in target_changes),
+        *await _preview_router(cluster, [target for target, _ in target_changes]),
     ]
     return Preview(changes, list(dict.fromkeys(warnings)))
 
@@ -263,15 +265,15 @@ async def _query_manager(
 
 
 async def _add_tasks(
-    cluster: Cluster, found: Sequence[tuple[_Target, PreviewedChange]], state: State
+    cluster: Cluster, target_changes: Sequence[tuple[_Target, PreviewedChange]], state: State
 ) -> None:
     """Sets each change's `tasks` to those that would be created, replaced, removed and kept."""
     nodes = {node.id: node for node in state.nodes or (await cluster("list_nodes")).nodes}
-    tasks: dict[str, list[pb.Task]] = {t.current.id: [] for t, _ in found if t.current is not None}
+    tasks: dict[str, list[pb.Task]] = {t.current.id: [] for t, _ in target_changes if t.current is not None}
     if tasks:
         for task in (await cluster("list_tasks", filters=[pb.Filter(key="service", values=tasks)])).tasks:
             tasks[task.service_id].append(task)
-    for target, change in found:
+    for target, change in target_changes:
         if target.current is None:
             change.tasks = task_changes(None, target.spec, (), nodes)
         else:

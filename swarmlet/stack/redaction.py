@@ -103,8 +103,8 @@ class Redaction:
 
     def lines(self, diff: list[str]) -> list[str]:
         """Returns a config's diff without the text of its removed lines; nothing if the rest has a secret."""
-        kept = "\n".join(line[1:] for line in diff if line[0] in " +")
-        if not self._is_spelled_out(kept) or _contains_any_substring(kept, self._passwords):
+        kept_text = "\n".join(line[1:] for line in diff if line[0] in " +")
+        if not self._is_spelled_out(kept_text) or _contains_any_substring(kept_text, self._passwords):
             return []
         return [f"-{NOT_SHOWN}" if line[0] == "-" else line for line in diff]
 

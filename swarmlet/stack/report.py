@@ -102,7 +102,7 @@ def _task_counts(change: PreviewedChange) -> dict[str, int]:
 
 
 def _change_as_json(change: PreviewedChange) -> dict[str, Any]:
-    found: dict[str, Any] = {
+    document: dict[str, Any] = {
         "Action": change.action,
         "Kind": change.kind,
         "Name": change.name,
@@ -112,17 +112,17 @@ def _change_as_json(change: PreviewedChange) -> dict[str, Any]:
         ],
     }
     if change.kind == "config":
-        found["Diff"] = change.lines
+        document["Diff"] = change.lines
     if change.kind == "service":
-        found["After"] = list(change.after)
-        found["Tasks"] = _task_counts(change)
+        document["After"] = list(change.after)
+        document["Tasks"] = _task_counts(change)
         if change.tasks is not None and change.tasks.pre_start_steps:
-            found["PreStartSteps"] = change.tasks.pre_start_steps
+            document["PreStartSteps"] = change.tasks.pre_start_steps
         if change.tasks is not None and change.tasks.held_after:
-            found["HeldAfter"] = change.tasks.held_after
-        found["Unplaced"] = (
+            document["HeldAfter"] = change.tasks.held_after
+        document["Unplaced"] = (
             None
             if change.unplaced is None
             else [{"Tasks": unplaced.tasks, "Reason": unplaced.reason} for unplaced in change.unplaced]
         )
-    return found
+    return document

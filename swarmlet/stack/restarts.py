@@ -28,10 +28,13 @@ def restarted_with(spec: pb.ServiceSpec) -> set[str]:
 
 def with_dependents(names: Iterable[str], dependencies: Mapping[str, Iterable[str]]) -> set[str]:
     """The names, and those of all services that are restarted with them, directly or not."""
-    found = set(names)
-    while more := {name for name, others in dependencies.items() if found.intersection(others)} - found:
-        found |= more
-    return found
+    restarted_names = set(names)
+    while (
+        more := {name for name, others in dependencies.items() if restarted_names.intersection(others)}
+        - restarted_names
+    ):
+        restarted_names |= more
+    return restarted_names
 
 
 async def plan_restarts(
@@ -84,8 +87,8 @@ async def _replaces_tasks(cluster: Cluster, change: ServiceChange) -> bool:
         return True
     if spec.task_template.placement == current.task_template.placement:
         return False
-    own = pb.Filter(key="service", values=[change.current.id])
-    tasks = (await cluster("list_tasks", filters=[own])).tasks
+    of_service = pb.Filter(key="service", values=[change.current.id])
+    tasks = (await cluster("list_tasks", filters=[of_service])).tasks
     nodes = {node.id: node for node in (await cluster("list_nodes")).nodes}
     return bool(task_changes(current, spec, tasks, nodes).replaced)
 

@@ -52,12 +52,14 @@ def rollback_target(
         return None, []
     spec = with_present_safeguards(earlier, present)
     notes = []
-    if kept := [
+    if stop_first_kinds := [
         kind
         for kind, config in rollout_configs(spec).items()
         if config.order != pb.UPDATE_ORDER_START_FIRST == rollout_configs(earlier)[kind].order
     ]:
-        notes.append(f"service {name} keeps {stop_first_flags(kept)}, because it writes to a bind mount")
+        notes.append(
+            f"service {name} keeps {stop_first_flags(stop_first_kinds)}, because it writes to a bind mount"
+        )
     has_one = {version.HasField("disruption_budget") for version in (spec, earlier)}
     if spec.disruption_budget != earlier.disruption_budget or len(has_one) > 1:
         notes.append(f"service {name} keeps its present --max-unavailable")
@@ -144,14 +146,14 @@ async def plan_rollback(
         elif not number:
             continue
         elif target is None or target.obstacle:
-            why = "it is no longer in the history" if target is None else target.obstacle
-            problems.append(f"service {name} cannot go back to revision {number}: {why}")
+            obstacle = "it is no longer in the history" if target is None else target.obstacle
+            problems.append(f"service {name} cannot go back to revision {number}: {obstacle}")
         else:
             earlier = pb.ServiceRevision(number=number, spec=readable_spec(target))
-            spec, kept = rollback_target(service, [earlier], number)
+            spec, target_notes = rollback_target(service, [earlier], number)
             assert spec is not None
             refer_by_id(spec, {**networks, **versions_of(spec)})
-            notes += kept
+            notes += target_notes
             differences = changes_between(entries[-1].revision, target)
             # Undoing the restart of a dependent restarts it again, after its dependency has gone back.
             is_changed = matters(differences) or (differences and name in dependents)

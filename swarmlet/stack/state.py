@@ -53,8 +53,8 @@ class State:
 
 async def read_state(cluster: Cluster, stack: Stack) -> State:
     """Reads the cluster state that planning the stack needs. Raises SwarmletError."""
-    own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack.name}"])
-    services = _by_name((await cluster("list_services", filters=[own])).services)
+    in_stack = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack.name}"])
+    services = _by_name((await cluster("list_services", filters=[in_stack])).services)
     may_conflict = any(_may_conflict(spec, services.get(spec.name)) for spec in stack.services.values())
     payloads = payloads_of(stack)
     others: list[pb.Service] = []
@@ -180,8 +180,8 @@ async def _named(cluster: Cluster, kind: str, names: Set[str]) -> dict[str, Any]
     """Fetches the secrets or configs with these names. Lists once, since each request scans them all."""
     if not names:
         return {}
-    listed = getattr(await cluster(f"list_{kind}"), kind)
-    return _by_name(payload for payload in listed if payload.spec.name in names)
+    all_payloads = getattr(await cluster(f"list_{kind}"), kind)
+    return _by_name(payload for payload in all_payloads if payload.spec.name in names)
 
 
 def _by_name(objects: Iterable[Any]) -> dict[str, Any]:

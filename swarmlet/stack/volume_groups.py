@@ -90,10 +90,10 @@ def _plan(
 
     `links` are the paths and project folders that connect services as volumes do. Raises FailedPrecondition.
     """
-    known = Counter(volume.name for volume in volumes)
+    copy_counts = Counter(volume.name for volume in volumes)
     load = Counter(volume.node_id for volume in volumes if volume.is_current)
     # The scheduler also takes a volume's only copy, such as that of an external one.
-    sole = (v for v in volumes if known[v.name] == 1 and v.exists and not v.HasField("superseded"))
+    sole = (v for v in volumes if copy_counts[v.name] == 1 and v.exists and not v.HasField("superseded"))
     current = {volume.name: volume for volume in (*sole, *(v for v in volumes if v.is_current))}
     claims: dict[str, pb.Node] = {}
     for group in _groups(specs, links):
@@ -110,7 +110,7 @@ def _plan(
                 f"services share {describe_volumes(names)}, which are on different nodes ({places}): "
                 'bring them together with "swarmlet volume move"'
             )
-        new = sorted(names - known.keys())
+        new = sorted(names - copy_counts.keys())
         if not new:
             continue
         # If all services share a volume, the first task's node is that of all.

@@ -77,8 +77,8 @@ class VolumeNodes:
 
     def _others(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> list[pb.Task]:
         """The tasks that the node has beside the group's own."""
-        own = {spec.name for spec in group}
-        replaced = own.union(task.service_name for task in self._planned)
+        group_names = {spec.name for spec in group}
+        replaced = group_names.union(task.service_name for task in self._planned)
         present = [task for task in self._present()[node.id] if task.service_name not in replaced]
         return present + [task for task in self._planned if task.node_id == node.id]
 
@@ -111,7 +111,7 @@ def _replicas(spec: pb.ServiceSpec) -> int:
 
 def _by_node(tasks: Iterable[pb.Task]) -> defaultdict[str, list[pb.Task]]:
     """Groups the tasks that occupy resources by node id."""
-    found = defaultdict(list)
+    tasks_by_node = defaultdict(list)
     for task in filter(is_occupying, tasks):
-        found[task.node_id].append(task)
-    return found
+        tasks_by_node[task.node_id].append(task)
+    return tasks_by_node

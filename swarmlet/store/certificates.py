@@ -24,13 +24,19 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
         return max(
             chosen, key=lambda certificate: (certificate.issued.not_after.seconds, certificate.spec.name)
         )
-    own, shared = view.certificates.by_name(host), view.certificates.by_name(wildcard)
+    exact_match, shared = view.certificates.by_name(host), view.certificates.by_name(wildcard)
     if shared is None or not shared.spec.automatic:
-        return own
+        return exact_match
     if not shared.HasField("issued"):
-        return own if own is not None or shared.unreachable or shared.HasField("failure") else shared
-    is_own_newer = own is not None and own.issued.not_before.seconds > shared.issued.not_before.seconds
-    return own if is_own_newer else shared
+        return (
+            exact_match
+            if exact_match is not None or shared.unreachable or shared.HasField("failure")
+            else shared
+        )
+    is_own_newer = (
+        exact_match is not None and exact_match.issued.not_before.seconds > shared.issued.not_before.seconds
+    )
+    return exact_match if is_own_newer else shared
 
 
 def _yields_to_added(certificate: pb.Certificate, others: list[pb.Certificate], host: str) -> bool:

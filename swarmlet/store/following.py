@@ -80,7 +80,11 @@ def note_rollback(service: pb.Service, undone: pb.ServiceSpec) -> None:
     """Remembers the image of the `undone` spec, which a rollback has replaced in `service`."""
     digest, restored = digest_of(undone), digest_of(service.spec)
     if digest and digest != restored and (undone.follow_image_ns or service.spec.follow_image_ns):
-        earlier = [known for known in service.rolled_back_digests if known not in (digest, restored)]
+        earlier = [
+            other_digest
+            for other_digest in service.rolled_back_digests
+            if other_digest not in (digest, restored)
+        ]
         service.rolled_back_digests[:] = [*earlier, digest][-ROLLED_BACK_MAX:]
 
 
@@ -93,7 +97,9 @@ def note_replacement(service: pb.Service, replaced: pb.ServiceSpec) -> None:
     if not (replaced.follow_image_ns and service.spec.follow_image_ns) or current_author() == FOLLOWER:
         service.ClearField("replaced_digests")
     elif digest and chosen and digest != chosen:
-        earlier = [known for known in service.replaced_digests if known not in (digest, chosen)]
+        earlier = [
+            other_digest for other_digest in service.replaced_digests if other_digest not in (digest, chosen)
+        ]
         service.replaced_digests[:] = [*earlier, digest][-ROLLED_BACK_MAX:]
 
 
@@ -110,10 +116,10 @@ def renew_login(service: pb.Service, login: bytes) -> None:
             task.container_spec.pull_auth = login
 
 
-def add_follow_status(view: Tables, shown: pb.Service) -> None:
+def add_follow_status(view: Tables, service_copy: pb.Service) -> None:
     """Fills in `follow_status` on a copy of a service, if it follows its image."""
-    if shown.spec.follow_image_ns:
-        shown.follow_status.CopyFrom(follow_status(view, shown))
+    if service_copy.spec.follow_image_ns:
+        service_copy.follow_status.CopyFrom(follow_status(view, service_copy))
 
 
 def follow_status(view: Tables, service: pb.Service) -> pb.FollowStatus:

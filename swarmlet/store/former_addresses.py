@@ -27,15 +27,15 @@ def remember_virtual_ips(tx: Transaction, service: pb.Service) -> None:
 
 def former_address(network: pb.Network, service_name: str, family: int) -> str | None:
     """Returns the last virtual IP of this IP version that a service of this name had. It may be in use."""
-    for former in reversed(network.former_virtual_ips):
-        if former.service_name == service_name and (6 if ":" in former.addr else 4) == family:
-            return former.addr
+    for former_ip in reversed(network.former_virtual_ips):
+        if former_ip.service_name == service_name and (6 if ":" in former_ip.addr else 4) == family:
+            return former_ip.addr
     return None
 
 
 def forget_address(network: pb.Network, address: str) -> None:
     """Removes an address from the network's former virtual IPs."""
-    for position, former in enumerate(network.former_virtual_ips):
-        if former.addr == address:
+    for position, former_ip in enumerate(network.former_virtual_ips):
+        if former_ip.addr == address:
             del network.former_virtual_ips[position]
             return

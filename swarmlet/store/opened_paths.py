@@ -32,10 +32,10 @@ def opened_paths(view: Tables, change: pb.PreviewLossesRequest) -> Iterator[pb.L
         old, new = (route_for(host, path, routes) for routes in (before, after))
         if old is None or new is None or not is_guarded(old) or is_guarded(new) or new.options.redirect_to:
             continue
-        service, former = new_owners[route_name(new)], old_owners[route_name(old)]
+        service, former_owner = new_owners[route_name(new)], old_owners[route_name(old)]
         # A route that keeps its name is the same page, also if it moves to another service.
-        is_renamed = view.services.by_name(service) is None and former not in new_owners.values()
-        if service == former or is_renamed or route_name(new) == route_name(old):
+        is_renamed = view.services.by_name(service) is None and former_owner not in new_owners.values()
+        if service == former_owner or is_renamed or route_name(new) == route_name(old):
             through = "" if route_name(new) == name else f", through the route {route_name(new)}"
             text = f"route {name} loses its access rules, and is open to everybody{through}"
             yield pb.Loss(kind=pb.LOSS_KIND_PATH_OPENS, service=service, text=text)

@@ -37,8 +37,8 @@ def locate_path(view: Tables, task: pb.Task, path: str, placement: pb.Placement)
     The evidence is tried from the strongest to the weakest. What the slot itself has used comes first, then
     what a user has chosen, and only then what other slots and services have under the same path.
     """
-    if own := view.volume_claims.find("use", (path, task.service_name, task.slot)):
-        return PathLocation(claims=[min(own, key=lambda claim: claim.spec.replica)])
+    if slot_claims := view.volume_claims.find("use", (path, task.service_name, task.slot)):
+        return PathLocation(claims=[min(slot_claims, key=lambda claim: claim.spec.replica)])
     claims = sorted(view.volume_claims.find("name", path), key=lambda claim: claim.spec.replica)
     fitting = [claim for claim in claims if _may_follow(view, task, claim, placement)]
     chosen = [claim for claim in fitting if claim.HasField("chosen_at")]

@@ -23,8 +23,8 @@ class ServiceRoute(NamedTuple):
 def all_routes(view: Tables) -> list[ServiceRoute]:
     """Returns the routes of all services, sorted by host and path."""
     services = view.services.find("routed", True)
-    found = (ServiceRoute(route, owner) for owner in services for route in owner.spec.endpoint_spec.routes)
-    return sorted(found, key=lambda entry: (entry.route.host, entry.route.path))
+    entries = (ServiceRoute(route, owner) for owner in services for route in owner.spec.endpoint_spec.routes)
+    return sorted(entries, key=lambda entry: (entry.route.host, entry.route.path))
 
 
 def routed_hosts(view: Tables) -> list[str]:

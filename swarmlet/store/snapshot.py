@@ -77,8 +77,8 @@ class Restoring:
         """
         data = self._unread + data if self._unread else data
         position = 0
-        while (found := _next_record(data, position)) is not None:
-            tag, start, end = found
+        while (record := _next_record(data, position)) is not None:
+            tag, start, end = record
             self._load_record(tag, data[start:end])
             position = end
         self._unread = data[position:]

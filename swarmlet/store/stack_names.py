@@ -46,8 +46,8 @@ def remember_names(tx: Transaction, service: pb.Service) -> None:
 
 
 def _record_of(network: pb.Network, stack: str) -> pb.StackNames:
-    found = (record for record in network.stack_names if record.stack == stack)
-    return next(found, pb.StackNames(stack=stack))
+    records = (record for record in network.stack_names if record.stack == stack)
+    return next(records, pb.StackNames(stack=stack))
 
 
 def _store(tx: Transaction, network: pb.Network, record: pb.StackNames) -> None:

@@ -112,15 +112,15 @@ class Store:
         return self._operations.get(operation_id)
 
     @contextmanager
-    def watching(self, wanted: ChangeFilter | None = None) -> Iterator[Watcher]:
+    def watching(self, change_filter: ChangeFilter | None = None) -> Iterator[Watcher]:
         """A watcher of every change from this moment on; read the view first, without an await between."""
-        watcher = Watcher(wanted)
+        watcher = Watcher(change_filter)
         with self.listening(watcher):
             yield watcher
 
-    async def until(self, condition: Callable[[], object], wanted: ChangeFilter | None = None) -> None:
+    async def until(self, condition: Callable[[], object], change_filter: ChangeFilter | None = None) -> None:
         """Returns once the condition holds. It is checked again after each wanted change."""
-        with self.watching(wanted) as watcher:
+        with self.watching(change_filter) as watcher:
             while not condition():
                 await watcher.changed()
 
@@ -358,7 +358,7 @@ class Store:
 
         Within it they may pass from one object to another.
         """
-        given: set[tuple[str, str]] = set()
+        new_names: set[tuple[str, str]] = set()
         for write in writes:
             table = write.table
             name = table.unique_name(write.value)
@@ -366,9 +366,9 @@ class Store:
                 continue
             holder = table.by_name(name)
             is_held = holder is not None and (table.kind, holder.id) not in changed
-            if is_held or (table.kind, name) in given:
+            if is_held or (table.kind, name) in new_names:
                 raise table.name_taken(name)
-            given.add((table.kind, name))
+            new_names.add((table.kind, name))
 
     def _check_references(self, writes: list[_Write]) -> None:
         """Refuses to remove an object that another transaction has just begun to use, and the reverse.
@@ -389,12 +389,12 @@ class Store:
             for key in removed[kind]:
                 if any(user.id not in written for user in services.find(kind, key)):
                     raise Conflict(f"{kind} {key} is in use")
-            known = self.view.table_of_kind(kind)
+            stored_table = self.view.table_of_kind(kind)
             for service in filter(None, written.values()):
                 old = services.get(service.id)
                 old_keys = services.keys(kind, old) if old is not None else set()
                 for key in services.keys(kind, service) - present[kind] - (old_keys - removed[kind]):
-                    if key in removed[kind] or known.get(str(key)) is None:
+                    if key in removed[kind] or stored_table.get(str(key)) is None:
                         raise Conflict(f"{kind} {key} no longer exists")
 
     def _check_nodes(self, writes: list[_Write]) -> None:

@@ -22,8 +22,10 @@ def keeps_unnamed(view: Tables, task: pb.Task) -> bool:
 
 def unadopted(task: pb.Task) -> list[pb.UnnamedVolume]:
     """The volumes in the task's status that have not been considered for a claim yet."""
-    known = {volume.name for volume in task.unnamed_volumes}
-    return [volume for volume in task.status.container_status.unnamed_volumes if volume.name not in known]
+    adopted_names = {volume.name for volume in task.unnamed_volumes}
+    return [
+        volume for volume in task.status.container_status.unnamed_volumes if volume.name not in adopted_names
+    ]
 
 
 def _claims_of_slot(view: Tables, task: pb.Task) -> list[pb.VolumeClaim]:

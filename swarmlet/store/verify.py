@@ -114,8 +114,8 @@ def overfull_slots(tables: Tables, slots: Iterable[SlotKey], desired_max: int) -
         desired = [task.id for task in tables.tasks.find("slot", slot) if taskstate.is_desired_up(task)]
         if len(desired) > desired_max:
             service_id, number, node_id = slot
-            place = f"on node {node_id}" if node_id else f"in slot {number}"
-            yield f"{len(desired)} tasks of service {service_id} should run {place}: {', '.join(desired)}"
+            location = f"on node {node_id}" if node_id else f"in slot {number}"
+            yield f"{len(desired)} tasks of service {service_id} should run {location}: {', '.join(desired)}"
 
 
 def dangling_references(tables: Tables) -> Iterator[str]:

@@ -48,5 +48,8 @@ def _toggle(inventory: pb.VolumeInventory, base: pb.VolumeInventory) -> None:
 
 def _symmetric_difference(first: Iterable[str], second: Iterable[str]) -> list[str]:
     # Unlike sets, dicts keep the order, which makes the sorting linear.
-    left, right = dict.fromkeys(first), dict.fromkeys(second)
-    return sorted([name for name in left if name not in right] + [name for name in right if name not in left])
+    first_names, second_names = dict.fromkeys(first), dict.fromkeys(second)
+    return sorted(
+        [name for name in first_names if name not in second_names]
+        + [name for name in second_names if name not in first_names]
+    )

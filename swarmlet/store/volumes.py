@@ -264,7 +264,7 @@ def marks_of(view: Tables, name: str, node: pb.Node) -> list[pb.VolumeMark]:
         if not claim.has_data:
             continue
         for pending in claim.pending_marks:
-            if any(former.id == node.id for former in nodes_of_pending(view, pending)):
+            if any(former_node.id == node.id for former_node in nodes_of_pending(view, pending)):
                 marks.append(pending.mark)
     return marks
 
@@ -386,8 +386,8 @@ def _pending_marks(
         pending.append(pb.PendingVolumeMark(node_id=old.spec.node_id, hostname=old.spec.hostname, mark=mark))
 
     def is_new_host(pending_mark: pb.PendingVolumeMark) -> bool:
-        former = tx.view.nodes.get(pending_mark.node_id)
-        has_left = former is None or former.status.state != pb.NODE_STATE_READY
+        former_node = tx.view.nodes.get(pending_mark.node_id)
+        has_left = former_node is None or former_node.status.state != pb.NODE_STATE_READY
         return pending_mark.node_id == new.node_id or (has_left and pending_mark.hostname == new.hostname)
 
     # The newly claimed host has the current data by definition, so no mark may wait for it.

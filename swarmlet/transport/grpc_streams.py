@@ -67,8 +67,8 @@ class CallStatus:
         # Read synchronously: the status is already there, and a failed write may soon overwrite it.
         try:
             self._current_status().send(None)
-        except StopIteration as known:
-            self._first = known.value
+        except StopIteration as status_attribute:
+            self._first = status_attribute.value
 
     async def _current_status(self) -> grpc.aio.AioRpcError:
         call = self._call

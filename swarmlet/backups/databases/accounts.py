@@ -56,18 +56,22 @@ def kept_passwords(running: Accounts, new: Accounts, *, is_copy: bool) -> Accoun
     return {**initial, **running}
 
 
-def load_input(kept: Accounts) -> bytes:
+def load_input(kept_accounts: Accounts) -> bytes:
     """Returns what a `load` script reads before the dump."""
-    return "".join(f"{name} {account.password}\n" for name, account in kept.items()).encode() + b"\n"
+    return "".join(f"{name} {account.password}\n" for name, account in kept_accounts.items()).encode() + b"\n"
 
 
 def account_warnings(
-    *, dumped: Accounts, restored: Accounts, running: Accounts, kept: Accounts, is_copy: bool
+    *, dumped: Accounts, restored: Accounts, running: Accounts, kept_accounts: Accounts, is_copy: bool
 ) -> list[str]:
     """Returns warnings about accounts that the restore removed, or whose password the user may not expect."""
-    differing = {name for name in dumped.keys() & kept.keys() if dumped[name].password != kept[name].password}
+    differing = {
+        name
+        for name in dumped.keys() & kept_accounts.keys()
+        if dumped[name].password != kept_accounts[name].password
+    }
     removed = running.keys() - restored.keys()
-    taken_over = {name for name in dumped.keys() - kept.keys() if dumped[name].password}
+    taken_over = {name for name in dumped.keys() - kept_accounts.keys() if dumped[name].password}
     findings = {_REMOVED: removed}
     if is_copy:
         # That the second database's own passwords differ is what the user wants.

@@ -218,8 +218,8 @@ class DumpReader:
 
 def is_plain_sql(head: bytes) -> bool:
     """Whether `head` begins an SQL dump of a known program, to which comments can be prepended."""
-    found = _format_of(head)
-    return found is not None and found.is_text and head.startswith((b"--", b"/*", b"USE mysql;"))
+    dump_format = _format_of(head)
+    return dump_format is not None and dump_format.is_text and head.startswith((b"--", b"/*", b"USE mysql;"))
 
 
 def _format_of(head: bytes) -> Format | None:
@@ -230,12 +230,12 @@ def _format_of(head: bytes) -> Format | None:
         return None
     # The first one counts: a dump of pg_dumpall has those of pg_dump inside, and a row may have any text.
     starts = {
-        found.start(): candidate for candidate in _TEXT_FORMATS if (found := candidate.start.search(head))
+        match.start(): candidate for candidate in _TEXT_FORMATS if (match := candidate.start.search(head))
     }
     return starts[min(starts)] if starts else None
 
 
-def _has_crlf(head: bytes, known: Format) -> bool:
+def _has_crlf(head: bytes, dump_format: Format) -> bool:
     """Whether the program's own first line ends with CRLF. Lines before it may be from elsewhere."""
-    found = known.start.search(head)
-    return found is not None and head[found.start() :].partition(b"\n")[0].endswith(b"\r")
+    match = dump_format.start.search(head)
+    return match is not None and head[match.start() :].partition(b"\n")[0].endswith(b"\r")

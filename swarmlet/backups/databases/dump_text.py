@@ -20,8 +20,8 @@ _HARMLESS = re.compile(rb'ERROR: +((role|database) ".*" already exists|current u
 
 def leading_comments(head: bytes) -> bytes:
     """Returns the comments before a dump's first statement, which have the server's settings."""
-    found = _COMMENTS.match(head)
-    return found[0] if found else b""
+    match = _COMMENTS.match(head)
+    return match[0] if match else b""
 
 
 class _LineParser:
@@ -99,9 +99,9 @@ class DumpContents(_LineParser):
         elif line.startswith(b") ENGINE=") and not self._is_postgres:
             # The table's comment comes first, and may say anything.
             self._has_history = b" WITH SYSTEM VERSIONING" in line.rpartition(b"'")[2]
-        elif found := (self._is_announced and _COPY.fullmatch(line)) or _MYSQL_TABLE.fullmatch(line):
+        elif match := (self._is_announced and _COPY.fullmatch(line)) or _MYSQL_TABLE.fullmatch(line):
             self._is_announced = False
-            self._table = Table(self._selection, found[1], self._has_history)
+            self._table = Table(self._selection, match[1], self._has_history)
             if len(self.tables) < TABLES_MAX:
                 self.tables.append(self._table)
 

@@ -36,24 +36,24 @@ def tags(kind: str, **values: object) -> str:
     return ",".join([kind, *(f"{name}={value}" for name, value in values.items() if value)])
 
 
-def snapshot_of(listed: dict[str, Any]) -> pb.BackupSnapshot | None:
+def snapshot_of(entry: dict[str, Any]) -> pb.BackupSnapshot | None:
     """Parses an entry of `restic snapshots --json`; None if no swarm has made it."""
-    values = {name: value for name, _, value in (tag.partition("=") for tag in listed.get("tags") or ())}
+    values = {name: value for name, _, value in (tag.partition("=") for tag in entry.get("tags") or ())}
     kind = next((kind for kind in KINDS if kind in values), None)
     if kind is None:
         return None
     snapshot = pb.BackupSnapshot(
-        id=listed["id"],
-        cluster_id=listed.get("hostname", ""),
+        id=entry["id"],
+        cluster_id=entry.get("hostname", ""),
         kind=kind,
         service=values.get("service", ""),
-        volume=listed["paths"][0].removeprefix(_VOLUMES) if kind == VOLUME else values.get("volumes", ""),
+        volume=entry["paths"][0].removeprefix(_VOLUMES) if kind == VOLUME else values.get("volumes", ""),
         replica=int(values["replica"]) if values.get("replica", "").isdecimal() else 0,
         node=values.get("node", ""),
         dumped_on=values.get("dumped_on", ""),
-        size_bytes=listed.get("summary", {}).get("total_bytes_processed", 0),
+        size_bytes=entry.get("summary", {}).get("total_bytes_processed", 0),
     )
-    snapshot.time.FromJsonString(listed["time"])
+    snapshot.time.FromJsonString(entry["time"])
     return snapshot
 
 

@@ -154,10 +154,10 @@ class DumpLoader:
             return await coroutine
 
         try:
-            ended = await first_of(self._run_program(started), once_started())
+            done_tasks = await first_of(self._run_program(started), once_started())
         finally:
             coroutine.close()
-        result: T = [task.result() for task in ended][-1]
+        result: T = [task.result() for task in done_tasks][-1]
         return result
 
     async def _run_program(self, started: asyncio.Event) -> None:
@@ -217,11 +217,15 @@ class DumpLoader:
 
     async def _check_client(self, database: Database) -> None:
         """Raises FailedPrecondition if the image lacks the database's client."""
-        clients = [known.client for known in DATABASES.values()]
+        clients = [known_database.client for known_database in DATABASES.values()]
         lookup = await self._commands.run(["sh", "-c", _PRINT_MISSING, "sh", *clients])
         missing = lookup.output.decode(errors="replace").split()
         if database.client in missing:
-            others = [known.title for known in DATABASES.values() if known.client not in missing]
+            others = [
+                known_database.title
+                for known_database in DATABASES.values()
+                if known_database.client not in missing
+            ]
             raise FailedPrecondition(
                 f"service {self.service.spec.name} cannot load a dump of {database.title}: its image has "
                 f"no {database.client}" + (f", but the programs of {others[0]}" if others else "")
@@ -234,10 +238,10 @@ class DumpLoader:
         await commands.until_passed([in_shell(database.query)], READY_TIMEOUT_SECONDS)
         running = await self._running_accounts(database)
         new = parse_accounts(await commands.query(database.accounts))
-        kept = kept_passwords(running, new, is_copy=self.is_copy)
+        kept_accounts = kept_passwords(running, new, is_copy=self.is_copy)
         await commands.query(database.prepare)
         output = await self._pipe_dump(
-            for_target(database.load, is_copy=self.is_copy), load_input(kept), contents
+            for_target(database.load, is_copy=self.is_copy), load_input(kept_accounts), contents
         )
         if database.end_marker not in contents.end:
             raise FailedPrecondition(
@@ -247,7 +251,11 @@ class DumpLoader:
         await self._check_rows(database, contents)
         restored = parse_accounts(await commands.query(database.accounts))
         self._warnings += account_warnings(
-            dumped=parse_accounts(output), restored=restored, running=running, kept=kept, is_copy=self.is_copy
+            dumped=parse_accounts(output),
+            restored=restored,
+            running=running,
+            kept_accounts=kept_accounts,
+            is_copy=self.is_copy,
         )
         if self._comments:
             output += await commands.query(
@@ -304,8 +312,8 @@ class DumpLoader:
             await asyncio.Future()
 
         command = ["sh", "-c", _RUN_AND_EXPECT_EOF, "sh", *in_shell(script)]
-        ended = await first_of(send(), self._commands.run(command, inputs))
-        status, output, errors = [task.result() for task in ended][-1]
+        done_tasks = await first_of(send(), self._commands.run(command, inputs))
+        status, output, errors = [task.result() for task in done_tasks][-1]
         subject = f"the restore command of {self.service.spec.name}"
         stderr = quoted(errors.end)
         if status not in (0, _UNREAD_STATUS):

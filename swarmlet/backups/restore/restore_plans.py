@@ -420,10 +420,12 @@ def _loading_policy(
     request: pb.LoadVolumeRequest, service: pb.Service, source_service: pb.Service | None
 ) -> pb.BackupPolicy:
     """Returns how the dump is loaded: as the request says, or the target's service, or the original's."""
-    given = pb.BackupPolicy(database=request.database, restore_command=request.restore_command)
-    if given.database and (given.restore_command or given.database not in DATABASES):
+    requested_policy = pb.BackupPolicy(database=request.database, restore_command=request.restore_command)
+    if requested_policy.database and (
+        requested_policy.restore_command or requested_policy.database not in DATABASES
+    ):
         raise InvalidArgument(f"give either --command, or --database with one of {', '.join(DATABASES)}")
-    policies = (given, service.spec.backup, (source_service or pb.Service()).spec.backup)
+    policies = (requested_policy, service.spec.backup, (source_service or pb.Service()).spec.backup)
     policy = next(filter(can_load, policies), None)
     if policy is None:
         raise FailedPrecondition(

@@ -212,16 +212,18 @@ class Restores:
         """Gives the volumes their new data. The former data is never deleted: it is kept as superseded."""
         users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
         if plan.is_claimed:
-            kept = await self._replace(plan, move_id)
+            kept_volumes = await self._replace(plan, move_id)
         else:
-            kept = await self._install(plan)
+            kept_volumes = await self._install(plan)
         if plan.kept_name:
             # It is not needed any more. After a move, the mover may have been first.
             with suppress(SwarmletError):
                 removal = pb.VolumeCall(name=plan.kept_name, remove=True)
                 await complete_call(self.store.view, self.agents, plan.node.id, removal)
         service_ids, warnings = starting_services(self.store.view, users, plan.node.id)
-        return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids, warnings=warnings)
+        return pb.RestoreVolumeResponse(
+            is_done=True, kept=kept_volumes, service_ids=service_ids, warnings=warnings
+        )
 
     async def _await_database(self, plan: RestorePlan, result: pb.RestoreVolumeResponse) -> None:
         """Waits until a database that was started again answers, and notes in the result if it does not."""
@@ -287,11 +289,11 @@ class Restores:
             patterns = file_patterns(volume_path(snapshot.volume))
             arguments = ["find", "--no-lock", "--json", "--snapshot", snapshot.id, *patterns]
             output = await self.restic.run(arguments, node_id=plan.node.id)
-            found = families_with(
+            families = families_with(
                 match["path"] for result in json.loads(output) for match in result["matches"]
             )
-            if directory.family not in found:
-                contents = f"those of {found[0]}" if found else "no files of a database"
+            if directory.family not in families:
+                contents = f"those of {families[0]}" if families else "no files of a database"
                 raise FailedPrecondition(
                     f"service {service.spec.name} keeps the files of {directory.family} in volume "
                     f"{key.name}, but the backup of {snapshot.volume} has {contents}. Check both names"
@@ -379,7 +381,7 @@ class Restores:
         await self.store.until(lambda: not _are_moving(view, plan) or bool(_stall_reason(view, plan)))
         if reason := _stall_reason(view, plan):
             raise FailedPrecondition(f"the restore is not complete: {reason}")
-        kept = []
+        kept_volumes = []
         for key, old in before.items():
             move = (claim_of(view, key) or pb.VolumeClaim()).move
             if move.operation_id != move_id or move.state != pb.VOLUME_MOVE_STATE_DONE:
@@ -389,14 +391,14 @@ class Restores:
             # On another node, the former data keeps its name. On this one, it was renamed.
             was_here = old.node_id == plan.node.id
             if not was_here and view.nodes.get(old.node_id):
-                kept.append(pb.Volume(name=key.name, hostname=old.hostname, is_current=True))
-            kept += await self._kept_volume(plan.node.id, move.kept_as, was_current=was_here)
-        return kept
+                kept_volumes.append(pb.Volume(name=key.name, hostname=old.hostname, is_current=True))
+            kept_volumes += await self._kept_volume(plan.node.id, move.kept_as, was_current=was_here)
+        return kept_volumes
 
     async def _install(self, plan: RestorePlan) -> list[pb.Volume]:
         """Replaces unclaimed, per-node volumes. Returns the volumes that keep the former data."""
         view = self.store.view
-        kept = []
+        kept_volumes = []
         for key in plan.keys:
             name = key.name
             mark = pb.VolumeMark(name=name, id=new_id(self.rng), successor=view.hostname(plan.node.id))
@@ -406,8 +408,8 @@ class Restores:
             install = pb.VolumeInstall(filled=plan.source(key), kept_as=kept_as, mark=mark, options=options)
             call = pb.VolumeCall(name=name, install=install)
             await run_to_completion(complete_call(view, self.agents, plan.node.id, call))
-            kept += await self._kept_volume(plan.node.id, install.kept_as, was_current=True)
-        return kept
+            kept_volumes += await self._kept_volume(plan.node.id, install.kept_as, was_current=True)
+        return kept_volumes
 
     async def _kept_volume(self, node_id: str, name: str, *, was_current: bool) -> list[pb.Volume]:
         """Returns a list of the volume that keeps the former data; empty if the node has no such volume."""

@@ -45,15 +45,15 @@ def copies_of(view: Tables, service: pb.Service, now: datetime) -> list[VolumeCo
             mounted[key, node_id] = mounted.get((key, node_id), False) or runs_there
     node_counts = Counter(key for key, node_id in mounted if node_id)
     is_global = not tasks[0].slot
-    found = []
+    copies = []
     for (key, node_id), is_mounted in sorted(mounted.items()):
         if not node_id and node_counts[key]:
             # This task has no node yet, and the volume is saved from the nodes of the others.
             continue
         # Each node's data needs a series of backups of its own, or one node's would displace another's.
         is_per_node = is_global or node_counts[key] > 1
-        found.append(VolumeCopy(key, node_id, is_mounted, view.hostname(node_id) if is_per_node else ""))
-    return found
+        copies.append(VolumeCopy(key, node_id, is_mounted, view.hostname(node_id) if is_per_node else ""))
+    return copies
 
 
 def dump_task(view: Tables, service: pb.Service) -> pb.Task | None:
@@ -78,7 +78,7 @@ def unread_data(view: Tables, service: pb.Service, dumped: pb.Task, now: datetim
     Only the user knows whether the replicas are copies of each other, so this does not fail the backup.
     """
     tasks = filter(is_desired_up, view.tasks.find("service", service.id))
-    unread = {place for task in tasks for place in _data_places(view, service, task)}
+    unread = {location for task in tasks for location in _data_places(view, service, task)}
     unread -= _data_places(view, service, dumped)
     for saver in view.services if unread else ():
         if saver.spec.HasField("backup") and not makes_dump(saver.spec.backup):

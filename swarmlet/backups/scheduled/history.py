@@ -94,18 +94,22 @@ def _recall(
     service = tx.get(pb.Service, service_id)
     if service is None or not _lacks_success(service):
         return
-    found = snapshots_of(tx.view, snapshots, service.spec.name)
+    service_snapshots = snapshots_of(tx.view, snapshots, service.spec.name)
     volumes = saved_volumes(service)
     if dump_command(service.spec.backup):
         # The dump of an earlier service with this name, but other volumes, is of other data.
         dumps = [
             snapshot
-            for snapshot in found
+            for snapshot in service_snapshots
             if snapshot.kind == DUMP and snapshot.volume in ("", dumped_volumes(service))
         ]
         newest = dumps[-1:]
     else:
-        of_files = (snapshot for snapshot in found if snapshot.kind == VOLUME and snapshot.volume in volumes)
+        of_files = (
+            snapshot
+            for snapshot in service_snapshots
+            if snapshot.kind == VOLUME and snapshot.volume in volumes
+        )
         newest = list(
             {(snapshot.volume, snapshot.replica, snapshot.node): snapshot for snapshot in of_files}.values()
         )

@@ -101,10 +101,10 @@ class Operations:
         """Restores into scratch volumes what a restore of the service's volumes would take."""
         name = service.spec.name
         policy = service.spec.backup
-        listed = await self._restic.snapshots("--host", require_cluster(self._view).id)
+        all_snapshots = await self._restic.snapshots("--host", require_cluster(self._view).id)
         copies = copies_of(self._view, service, self._now())
         if dump_command(policy):
-            keys = keys_in_dump(self._view, service, listed) or written_keys(self._view, service)
+            keys = keys_in_dump(self._view, service, all_snapshots) or written_keys(self._view, service)
             copies = [copy for copy in copies if copy.key in keys][:1]
         elif misplaced := await self._restores.misplaced_data(service):
             raise FailedPrecondition(misplaced[0])
@@ -115,8 +115,8 @@ class Operations:
             home = self._view.nodes.get(copy.node_id)
             if home is not None:
                 caveat = caveat or why_not_in_place(self._view, copy.key, home)
-            for snapshot in _snapshots_to_test(self._view, service, copy, listed):
-                loaded = await self._restores.rehearse(snapshot, copy.key, home, listed)
+            for snapshot in _snapshots_to_test(self._view, service, copy, all_snapshots):
+                loaded = await self._restores.rehearse(snapshot, copy.key, home, all_snapshots)
                 size_bytes += snapshot.size_bytes
         if not policy.database:
             return Outcome(size_bytes, summary=caveat)
@@ -290,7 +290,7 @@ class Operations:
 
 
 def _snapshots_to_test(
-    view: Tables, service: pb.Service, copy: VolumeCopy, listed: Sequence[pb.BackupSnapshot]
+    view: Tables, service: pb.Service, copy: VolumeCopy, all_snapshots: Sequence[pb.BackupSnapshot]
 ) -> list[pb.BackupSnapshot]:
     """Returns the snapshot that a restore of the copy takes. Raises FailedPrecondition if there is none.
 
@@ -298,10 +298,10 @@ def _snapshots_to_test(
     """
     request = pb.RestoreVolumeRequest(origin=copy.node_tag)
     with suppress(NotFound):
-        chosen = choose_snapshot(view, copy.key, listed, request, view.nodes.get(copy.node_id))
+        chosen = choose_snapshot(view, copy.key, all_snapshots, request, view.nodes.get(copy.node_id))
         if not dump_command(service.spec.backup) or is_dump_of(view, chosen, service):
             return [chosen]
-        if dump := layout.newest((s for s in listed if is_dump_of(view, s, service)), None):
+        if dump := layout.newest((s for s in all_snapshots if is_dump_of(view, s, service)), None):
             return [chosen, dump]
     raise FailedPrecondition(
         f'volume {copy.key.name} has no backup yet: run "swarmlet backup now {service.spec.name}"'

@@ -170,8 +170,8 @@ class BackupRunner:
                 return await run[job.key]()
         except TimeoutError:
             limit = format_duration(int(timeout.total_seconds() * 1e9))
-            advice = ": allow more time with --backup-timeout" if job.service else ""
-            return SwarmletError(f"it did not finish within {limit}{advice}")
+            hint = ": allow more time with --backup-timeout" if job.service else ""
+            return SwarmletError(f"it did not finish within {limit}{hint}")
         except (NotLeader, UnknownOutcome):
             raise
         except SwarmletError as error:

@@ -118,7 +118,7 @@ def verify(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
 @click.option("-o", "--output", metavar="file", default="-", help="Write to a file, instead of STDOUT")
 @replica_flag
 @click.pass_obj
-def export(options: GlobalOptions, /, args: tuple[str, ...], output: str, **given: Any) -> None:
+def export(options: GlobalOptions, /, args: tuple[str, ...], output: str, **flags: Any) -> None:
     """Get a dump, or a volume's files as a tar archive, out of the repository
 
     PATH is one file or folder, from the top of the volume. Do not pipe a dump into a server that is in use:
@@ -126,7 +126,7 @@ def export(options: GlobalOptions, /, args: tuple[str, ...], output: str, **give
     """
     name, path = (*args, "")[:2]
     request = pb.ExportDumpRequest(
-        service=name, path=path, at=given["at"], origin=given["origin"], replica=given["replica"]
+        service=name, path=path, at=flags["at"], origin=flags["origin"], replica=flags["replica"]
     )
     write_export(options, "ExportDump", request, output)
 
@@ -186,9 +186,9 @@ def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
         for key in keys
         if key not in CLUSTER_JOBS
     }
-    if own := [key for key in CLUSTER_JOBS if key in keys]:
+    if cluster_keys := [key for key in CLUSTER_JOBS if key in keys]:
         cluster = client.get(pb.Cluster)
-        jobs.update((key, cluster_job(cluster, key)) for key in own)
+        jobs.update((key, cluster_job(cluster, key)) for key in cluster_keys)
     return jobs
 
 
@@ -277,15 +277,15 @@ def backup_flags(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def set_backup_config(spec: pb.ClusterSpec, given: Mapping[str, Any]) -> None:
+def set_backup_config(spec: pb.ClusterSpec, flags: Mapping[str, Any]) -> None:
     """Applies the --backup-* flags to the spec. Raises CliError."""
-    if given["backup_to"] == "":
+    if flags["backup_to"] == "":
         # Most likely a variable that is not set.
         raise CliError('--backup-to needs a URL, or "off"')
-    if given["backup_to"] == "off":
+    if flags["backup_to"] == "off":
         spec.ClearField("backup")
     else:
-        set_given(spec.backup, given, {"backup_to": "repository"})
-    set_given(spec.backup, given, {"backup_secret": "secret", "backup_image": "image"})
-    if given["backup_keep"] is not None:
-        spec.backup.keep.CopyFrom(pb.BackupRetention(**given["backup_keep"]))
+        set_given(spec.backup, flags, {"backup_to": "repository"})
+    set_given(spec.backup, flags, {"backup_secret": "secret", "backup_image": "image"})
+    if flags["backup_keep"] is not None:
+        spec.backup.keep.CopyFrom(pb.BackupRetention(**flags["backup_keep"]))

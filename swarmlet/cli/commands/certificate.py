@@ -82,25 +82,25 @@ acme_secret_flags = together(
 """Flags of `swarm update` only: a new swarm has no secrets."""
 
 
-def acme_changes(given: Mapping[str, Any]) -> dict[str, Any]:
+def acme_changes(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields of ACMEConfig that the --acme-* flags set. Raises CliError."""
     from swarmlet.api.defaults import ACME_DIRECTORIES
 
-    directory, check, ca_cert = given["acme_directory"], given["acme_check"], given["acme_ca_cert"]
+    directory, check, ca_cert = flags["acme_directory"], flags["acme_check"], flags["acme_ca_cert"]
     fields = {
-        "email": given["acme_email"],
+        "email": flags["acme_email"],
         "directory_url": ACME_DIRECTORIES.get(directory, directory),
         "ca_cert": _read_root(ca_cert) if ca_cert else ca_cert,
-        "resolver": given["acme_resolver"],
+        "resolver": flags["acme_resolver"],
         "skip_check": None if check is None else check == "off",
     }
     for flag, field, secret in (
         ("acme_dns", "dns_provider", "dns_secret"),
         ("acme_eab_kid", "eab_key_id", "eab_secret"),
     ):
-        is_off = given.get(flag) in ("", "off")
-        fields[field] = "" if is_off else given.get(flag)
-        fields[secret] = "" if is_off else given.get(f"acme_{secret}")
+        is_off = flags.get(flag) in ("", "off")
+        fields[field] = "" if is_off else flags.get(flag)
+        fields[secret] = "" if is_off else flags.get(f"acme_{secret}")
     return {name: value for name, value in fields.items() if value is not None}
 
 
@@ -127,11 +127,11 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
 @click.pass_obj
 def inspect_some(options: GlobalOptions, args: tuple[str, ...], template: str | None) -> None:
     """Display detailed information on one or more certificates"""
-    listed = cache(list_certificates)
+    cached_certificates = cache(list_certificates)
 
     def fetch(client: Client, reference: str) -> pb.Certificate:
         name = _canonical(reference)
-        for entry in listed(client):
+        for entry in cached_certificates(client):
             if entry.spec.name == name:
                 return entry
         raise CliError(f"certificate {reference} not found")
@@ -238,19 +238,21 @@ def _read_root(path: str) -> str:
     return refuse() if "PRIVATE KEY" in pem else pem
 
 
-def _certificate_row(found: pb.Certificate) -> dict[str, Any]:
+def _certificate_row(stored_certificate: pb.Certificate) -> dict[str, Any]:
     from swarmlet.api.enum_names import word_of
     from swarmlet.ca.certificate_state import state_of
 
-    state = state_of(found, datetime.now(UTC))
+    state = state_of(stored_certificate, datetime.now(UTC))
     return {
-        "ID": found.id,
-        "Name": found.spec.name,
-        "Source": word_of(pb.CertificateSource, found.spec.source),
-        "InUse": "no" if found.HasField("unused_since") else "yes",
+        "ID": stored_certificate.id,
+        "Name": stored_certificate.spec.name,
+        "Source": word_of(pb.CertificateSource, stored_certificate.spec.source),
+        "InUse": "no" if stored_certificate.HasField("unused_since") else "yes",
         "Status": str(state),
         "State": state.word,
-        "Names": ",".join(found.issued.names),
-        "Issuer": found.issued.issuer,
-        "Expires": found.issued.not_after.ToJsonString() if found.HasField("issued") else "",
+        "Names": ",".join(stored_certificate.issued.names),
+        "Issuer": stored_certificate.issued.issuer,
+        "Expires": stored_certificate.issued.not_after.ToJsonString()
+        if stored_certificate.HasField("issued")
+        else "",
     }

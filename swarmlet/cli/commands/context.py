@@ -37,11 +37,11 @@ def create(args: tuple[str, ...]) -> None:
     from swarmlet.client.client import Address
     from swarmlet.client.remote.session import parse
 
-    name, *given = args
-    if len(given) == 1 and given[0].startswith(("unix:", "/")):
-        hosts = [str(Address.parse(given[0]))]
+    name, *host_args = args
+    if len(host_args) == 1 and host_args[0].startswith(("unix:", "/")):
+        hosts = [str(Address.parse(host_args[0]))]
     else:
-        hosts = list(dict.fromkeys(parse(host).url for text in given for host in text.split(",")))
+        hosts = list(dict.fromkeys(parse(host).url for text in host_args for host in text.split(",")))
     with user_errors():
         if contexts.hosts_of(name):
             raise CliError(f'context "{name}" already exists')

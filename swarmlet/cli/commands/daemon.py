@@ -173,7 +173,7 @@ def _parse_restart_grace(text: str) -> timedelta:
     metavar="string",
     help='How messages are written ("text", "json") (default "text")',
 )
-def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: Any) -> NoReturn:
+def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **flags: Any) -> NoReturn:
     """Run a node: an agent, and a manager while the node has that role"""
     _import_structlog()
     from swarmlet.api.defaults import ACME_DIRECTORIES
@@ -183,15 +183,15 @@ def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: 
     from swarmlet.node.daemon import run
 
     expiry_min = timedelta(microseconds=cert_expiry_min // 1000) if cert_expiry_min else CERT_EXPIRY_MIN
-    directory = given["acme_directory"]
-    given["acme_directory"] = {**ACME_DIRECTORIES, "none": ""}.get(directory, directory)
+    directory = flags["acme_directory"]
+    flags["acme_directory"] = {**ACME_DIRECTORIES, "none": ""}.get(directory, directory)
     status = run(
         DaemonConfig(
             state_dir=state_dir.absolute(),
             socket=socket.absolute(),
             commands=DaemonCommands(socket.absolute()),
             cert_expiry_min=expiry_min,
-            **given,
+            **flags,
         )
     )
     sys.stderr.flush()

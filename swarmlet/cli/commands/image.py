@@ -54,12 +54,12 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     """
     from swarmlet.cli.images.resolve import list_images, lost_images
 
-    listed = list_images(options.connect())
+    images = list_images(options.connect())
     if quiet:
-        write_rows([{"ID": entry.image.spec.name} for entry in listed], _HEADERS, quiet=True)
+        write_rows([{"ID": entry.image.spec.name} for entry in images], _HEADERS, quiet=True)
         return
     rows = []
-    for entry in sorted(listed, key=lambda entry: -entry.image.pushed_at.ToNanoseconds()):
+    for entry in sorted(images, key=lambda entry: -entry.image.pushed_at.ToNanoseconds()):
         variants, age = entry.image.spec.variants, time.time() - entry.image.pushed_at.seconds
         rows.append(
             {
@@ -73,7 +73,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
             }
         )
     write_rows(rows, _HEADERS, template=template)
-    warn(lost_images(listed), "Warning: ")
-    for image in (entry.image for entry in listed):
-        advice = f'Find out who has changed it, and run "docker rmi {image.spec.name}" there'
-        warn((f"{reason}. {advice}" for reason in sorted(image.refused_copies.values())), "Warning: ")
+    warn(lost_images(images), "Warning: ")
+    for image in (entry.image for entry in images):
+        hint = f'Find out who has changed it, and run "docker rmi {image.spec.name}" there'
+        warn((f"{reason}. {hint}" for reason in sorted(image.refused_copies.values())), "Warning: ")

@@ -48,14 +48,16 @@ def inspect(
     from swarmlet.cli.output.format_template import Template, struct_of, to_json
 
     parsed = Template(template) if template and template != "json" else None
-    found: list[Message | dict[str, Any]] = []
-    errors = failures_of(lambda reference: found.append(fetch(client, reference)), references)
+    objects: list[Message | dict[str, Any]] = []
+    errors = failures_of(lambda reference: objects.append(fetch(client, reference)), references)
     if parsed is not None:
-        for item in found:
+        for item in objects:
             echo_rendered(parsed.render(struct_of(item)), template or "")
-        if not found:
+        if not objects:
             echo("")
     else:
-        shown = [item if isinstance(item, dict) else to_docker(item) for item in found]
-        echo(to_json(shown) if template == "json" else json.dumps(shown, indent=4, ensure_ascii=False))
+        documents = [item if isinstance(item, dict) else to_docker(item) for item in objects]
+        echo(
+            to_json(documents) if template == "json" else json.dumps(documents, indent=4, ensure_ascii=False)
+        )
     fail_with(errors)

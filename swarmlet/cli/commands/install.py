@@ -122,18 +122,18 @@ def _daemon_flags() -> DaemonFlags:
     defaults.append(f"--docker-host={variables.get('DOCKER_HOST', '')}")
     try:
         words = (f"--group={GROUP}", *shlex.split(variables.get("SWARMLET_OPTIONS", "")))
-        given = daemon.make_context("swarmlet daemon", [*defaults, *words]).params
+        daemon_params = daemon.make_context("swarmlet daemon", [*defaults, *words]).params
     except (CliError, click.ClickException, ValueError) as error:
         reason = str(error).splitlines()[0]
         raise CliError(f"invalid SWARMLET_OPTIONS in {SETTINGS}: {reason}") from None
     return DaemonFlags(
         words,
-        socket=Path("/", given["socket"]),
-        docker_socket=given["docker_socket"],
-        group=given["socket_group"],
-        state_dir=Path("/", given["state_dir"]),
-        runtime=given["runtime"],
-        docker_host=given["docker_host"],
+        socket=Path("/", daemon_params["socket"]),
+        docker_socket=daemon_params["docker_socket"],
+        group=daemon_params["socket_group"],
+        state_dir=Path("/", daemon_params["state_dir"]),
+        runtime=daemon_params["runtime"],
+        docker_host=daemon_params["docker_host"],
     )
 
 

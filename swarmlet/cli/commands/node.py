@@ -62,64 +62,64 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     cluster = client.get(pb.Cluster)
     rows = [
         {
-            "ID": found.id,
-            "Self": found.id == own_id,
-            "marked": f"{found.id} {'*' if found.id == own_id else ' '}",
-            "Hostname": found.description.hostname,
-            "Status": pretty_word(word_of(pb.NodeState, found.status.state)),
-            "Availability": pretty_word(word_of(pb.NodeAvailability, found.spec.availability)),
-            "ManagerStatus": _manager_status(found),
-            "EngineVersion": found.description.engine.engine_version,
-            "SwarmletVersion": found.description.swarmlet_version,
-            "TLSStatus": _tls_status(found.description.tls_info, cluster.tls_info),
+            "ID": swarm_node.id,
+            "Self": swarm_node.id == own_id,
+            "marked": f"{swarm_node.id} {'*' if swarm_node.id == own_id else ' '}",
+            "Hostname": swarm_node.description.hostname,
+            "Status": pretty_word(word_of(pb.NodeState, swarm_node.status.state)),
+            "Availability": pretty_word(word_of(pb.NodeAvailability, swarm_node.spec.availability)),
+            "ManagerStatus": _manager_status(swarm_node),
+            "EngineVersion": swarm_node.description.engine.engine_version,
+            "SwarmletVersion": swarm_node.description.swarmlet_version,
+            "TLSStatus": _tls_status(swarm_node.description.tls_info, cluster.tls_info),
         }
-        for found in sorted(nodes, key=lambda n: (natural_key(n.description.hostname), n.id))
+        for swarm_node in sorted(nodes, key=lambda n: (natural_key(n.description.hostname), n.id))
     ]
     # Docker's columns, and during an upgrade one more that shows which nodes are still to do.
     is_mixed = len({row["SwarmletVersion"] for row in rows} - {""}) > 1
-    shown = (*_DEFAULT_COLUMNS, "SwarmletVersion") if is_mixed else _DEFAULT_COLUMNS
-    write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
+    columns = (*_DEFAULT_COLUMNS, "SwarmletVersion") if is_mixed else _DEFAULT_COLUMNS
+    write_rows(rows, _HEADERS, columns, template=template, quiet=quiet)
     if template or quiet:
         return
     from swarmlet.rules.nodes.copies import REMEDY, describe_copies
     from swarmlet.rules.nodes.departure import describe_departure, down_cause
 
-    for found in nodes:
-        for copy in describe_copies(found):
+    for swarm_node in nodes:
+        for copy in describe_copies(swarm_node):
             echo(f"{copy}. {REMEDY}", err=True)
-        for conflict in found.description.port_conflicts:
-            echo(f"{found.description.hostname}: {conflict}", err=True)
-        if (disk := found.description.disk).fault and found.status.state == pb.NODE_STATE_READY:
+        for conflict in swarm_node.description.port_conflicts:
+            echo(f"{swarm_node.description.hostname}: {conflict}", err=True)
+        if (disk := swarm_node.description.disk).fault and swarm_node.status.state == pb.NODE_STATE_READY:
             fault = f"the engine's disk is {disk.fault} ({disk.write_error})"
-            echo(f"{found.description.hostname} gets no new tasks: {fault}", err=True)
+            echo(f"{swarm_node.description.hostname} gets no new tasks: {fault}", err=True)
         # "Down" already says that the heartbeats have failed.
-        if down_cause(found) not in (pb.DOWN_CAUSE_NONE, pb.DOWN_CAUSE_HEARTBEAT_FAILURE):
-            state = pretty_word(word_of(pb.NodeState, found.status.state))
-            echo(f"{found.description.hostname} is {state}: {found.status.message}", err=True)
-        elif departure := describe_departure(found):
-            echo(f"{found.description.hostname} is {departure}", err=True)
+        if down_cause(swarm_node) not in (pb.DOWN_CAUSE_NONE, pb.DOWN_CAUSE_HEARTBEAT_FAILURE):
+            state = pretty_word(word_of(pb.NodeState, swarm_node.status.state))
+            echo(f"{swarm_node.description.hostname} is {state}: {swarm_node.status.message}", err=True)
+        elif departure := describe_departure(swarm_node):
+            echo(f"{swarm_node.description.hostname} is {departure}", err=True)
     if names := sorted(
         (n.description.hostname for n in nodes if n.description.reboot_required), key=natural_key
     ):
         echo(f'Hosts ask for a reboot: run "swarmlet node reboot {" ".join(names)}"', err=True)
 
 
-def _manager_status(found: pb.Node) -> str:
+def _manager_status(swarm_node: pb.Node) -> str:
     """Returns the MANAGER STATUS column: "Leader", the reachability, or nothing for a worker."""
     from swarmlet.api.enum_names import word_of
 
-    if not found.HasField("manager_status"):
+    if not swarm_node.HasField("manager_status"):
         return ""
-    if found.manager_status.leader:
+    if swarm_node.manager_status.leader:
         return "Leader"
-    return pretty_word(word_of(pb.Reachability, found.manager_status.reachability))
+    return pretty_word(word_of(pb.Reachability, swarm_node.manager_status.reachability))
 
 
-def _tls_status(own: pb.TLSInfo, desired: pb.TLSInfo) -> str:
+def _tls_status(node_tls: pb.TLSInfo, desired: pb.TLSInfo) -> str:
     """Returns the TLS STATUS column, which tells whether the node has the cluster's current CA."""
-    if not own.trust_root or not desired.trust_root:
+    if not node_tls.trust_root or not desired.trust_root:
         return "Unknown"
-    return "Ready" if own == desired else "Needs Rotation"
+    return "Ready" if node_tls == desired else "Needs Rotation"
 
 
 @node.command("ps", usage="[OPTIONS] [NODE...]", completes=_complete)
@@ -127,7 +127,7 @@ def _tls_status(own: pb.TLSInfo, desired: pb.TLSInfo) -> str:
 @click.option("--format", "template", metavar="string", help="Pretty-print tasks using a Go template")
 @task_flags
 @click.pass_obj
-def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **given: Any) -> None:
+def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **flags: Any) -> None:
     """List tasks running on one or more nodes, defaults to current node"""
     from swarmlet.cli.output.tasks import write_tasks
 
@@ -136,16 +136,16 @@ def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...
     errors = failures_of(lambda reference: ids.append(client.get(pb.Node, reference).id), args or ("self",))
     if ids:
         tasks = client.find(pb.Task, *filters_of(filters), pb.Filter(key="node", values=ids))
-        write_tasks(client, tasks, **given)
+        write_tasks(client, tasks, **flags)
     fail_with(errors)
 
 
 @node.command("inspect", usage="[OPTIONS] self|NODE [NODE...]", completes=_complete)
 @inspect_flags
 @click.pass_obj
-def inspect_node(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def inspect_node(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Display detailed information on one or more nodes"""
-    inspect(options, args, lambda client, reference: client.get(pb.Node, reference), **given)
+    inspect(options, args, lambda client, reference: client.get(pb.Node, reference), **flags)
 
 
 @node.command("update", usage="[OPTIONS] NODE", completes=_complete)
@@ -189,8 +189,8 @@ def update(
     if not detach and not is_drain:
         raise CliError("--detach=false waits for a drain: use it with --availability drain")
 
-    def edit(found: pb.Node) -> None:
-        spec = found.spec
+    def edit(swarm_node: pb.Node) -> None:
+        spec = swarm_node.spec
         if role is not None:
             spec.role = roles[role.lower()]
         if availability is not None:
@@ -242,13 +242,13 @@ def _set_role(
 
     client = options.connect()
 
-    def edit(found: pb.Node) -> None:
-        found.spec.role = role
+    def edit(swarm_node: pb.Node) -> None:
+        swarm_node.spec.role = role
 
     def set_role(reference: str) -> None:
-        found = _node_for_role(client, reference, role)
-        if found.spec.role == role:
-            click.echo(f"Node {found.id} is already a {word_of(pb.NodeRole, role)}.")
+        swarm_node = _node_for_role(client, reference, role)
+        if swarm_node.spec.role == role:
+            click.echo(f"Node {swarm_node.id} is already a {word_of(pb.NodeRole, role)}.")
         else:
             _change(client, reference, edit, force=force)
             click.echo(done.format(reference))
@@ -274,9 +274,9 @@ def _change(
 
     warnings = Warnings()
 
-    def edit_and_warn(found: pb.Node) -> None:
-        edit(found)
-        losses = losses_of(client, nodes=[found], finds_outages=finds_outages)
+    def edit_and_warn(swarm_node: pb.Node) -> None:
+        edit(swarm_node)
+        losses = losses_of(client, nodes=[swarm_node], finds_outages=finds_outages)
         warnings.announce(without_explained_outages(losses))
 
     response = client.update(pb.Node, reference, edit_and_warn, force=force, losses_shown=True)
@@ -313,11 +313,11 @@ def rm(
     client = options.connect()
 
     def remove(reference: str) -> None:
-        found = client.only_node(reference)
-        if force or found.status.state != pb.NODE_STATE_READY:
-            Warnings().announce(losses_of(client, removed_node_ids=[found.id]))
+        swarm_node = client.only_node(reference)
+        if force or swarm_node.status.state != pb.NODE_STATE_READY:
+            Warnings().announce(losses_of(client, removed_node_ids=[swarm_node.id]))
         try:
-            response = client.remove(pb.Node, found.id, force=force, losses_shown=True)
+            response = client.remove(pb.Node, swarm_node.id, force=force, losses_shown=True)
         except DaemonError as error:
             if error.code.name != "FAILED_PRECONDITION":
                 raise

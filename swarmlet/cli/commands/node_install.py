@@ -41,7 +41,7 @@ def add(
     advertise_addr: str | None,
     data_path_addr: str,
     role: str | None,
-    **given: Any,
+    **flags: Any,
 ) -> None:
     """Install Swarmlet on hosts through ssh, and join them to the swarm
 
@@ -58,11 +58,11 @@ def add(
 
     hosts = hosts_from(args)
     request = join_request(hosts, advertise_addr, data_path_addr)
-    if move := requested_move(hosts, given):
+    if move := requested_move(hosts, flags):
         client = move.add_node(options, request, role or "")
         move.finish(client)
     else:
-        kernel_settings = not given["no_kernel_settings"]
+        kernel_settings = not flags["no_kernel_settings"]
         client = add_nodes(options, hosts, request, role=role or "", kernel_settings=kernel_settings)
     is_sound = diagnose_new_nodes(client)
     down = [node for node in client.find(pb.Node) if node.status.state == pb.NODE_STATE_DOWN]

@@ -25,7 +25,7 @@ def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
     """
 
     @functools.wraps(command)
-    def run(**given: Any) -> Any:
+    def run(**flags: Any) -> Any:
         ctx = click.get_current_context()
         options: GlobalOptions = ctx.obj
         is_named = options.host or options.context or os.environ.get("SWARMLET_HOST")
@@ -34,7 +34,7 @@ def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
             if status == 0:
                 options.forget_managers()
             return status
-        return command(**given)
+        return command(**flags)
 
     return run
 

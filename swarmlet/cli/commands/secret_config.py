@@ -90,8 +90,8 @@ def _add_ls(group: Group, word: str, columns: Sequence[str]) -> None:
     @ids_flag
     @click.pass_obj
     def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
-        found = options.connect().find(_message_type(word), *filters_of(filters))
-        rows = [_row(item) for item in sorted(found, key=lambda item: natural_key(item.spec.name))]
+        payloads = options.connect().find(_message_type(word), *filters_of(filters))
+        rows = [_row(item) for item in sorted(payloads, key=lambda item: natural_key(item.spec.name))]
         write_rows(rows, _HEADERS, columns, template=template, quiet=quiet)
 
 
@@ -104,8 +104,8 @@ def _add_inspect(group: Group, word: str) -> None:
     )
     @inspect_flags
     @click.pass_obj
-    def inspect_some(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
-        inspect(options, args, lambda client, reference: client.get(_message_type(word), reference), **given)
+    def inspect_some(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
+        inspect(options, args, lambda client, reference: client.get(_message_type(word), reference), **flags)
 
 
 def _add_update(group: Group, word: str) -> None:
@@ -197,30 +197,30 @@ def _add_rm(group: Group, word: str) -> None:
         print_each(args, lambda reference: client.remove(_message_type(word), reference))
 
 
-def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
+def _row(payload: pb.Secret | pb.Config) -> dict[str, Any]:
     """Returns the row of a secret or config for `ls`."""
     from swarmlet.cli.output.format_template import label_fields
     from swarmlet.cli.output.pretty import ago
 
     now = datetime.now(UTC)
     row = {
-        "ID": found.id,
-        "Name": found.spec.name,
-        "CreatedAt": ago(found.created_at, now),
-        "UpdatedAt": ago(found.updated_at, now),
-        **label_fields(found.spec.labels),
+        "ID": payload.id,
+        "Name": payload.spec.name,
+        "CreatedAt": ago(payload.created_at, now),
+        "UpdatedAt": ago(payload.updated_at, now),
+        **label_fields(payload.spec.labels),
     }
     # Configs have no driver.
-    return {**row, "Driver": found.spec.driver.name} if isinstance(found.spec, pb.SecretSpec) else row
+    return {**row, "Driver": payload.spec.driver.name} if isinstance(payload.spec, pb.SecretSpec) else row
 
 
 def _users(client: Client, word: str, reference: str) -> list[pb.Service]:
     """The services that use the secret or config."""
-    found: Any = client.get(_message_type(word), reference)
+    payload: Any = client.get(_message_type(word), reference)
 
     def uses(service: pb.Service) -> bool:
         references = getattr(service.spec.task_template.container_spec, f"{word}s")
-        return any(getattr(used, f"{word}_name") == found.spec.name for used in references)
+        return any(getattr(used, f"{word}_name") == payload.spec.name for used in references)
 
     return list(filter(uses, client.find(pb.Service)))
 
@@ -228,7 +228,7 @@ def _users(client: Client, word: str, reference: str) -> list[pb.Service]:
 @contextmanager
 def _reporting_outdated_services(services: Sequence[pb.Service]) -> Iterator[None]:
     """Adds to a failure or an interruption which services still have the old data."""
-    left = (
+    outdated_note = (
         f"Not updated: {', '.join(sorted(service.spec.name for service in services))}. Run the command again"
     )
     try:
@@ -236,10 +236,10 @@ def _reporting_outdated_services(services: Sequence[pb.Service]) -> Iterator[Non
     except CliError as error:
         if not services:
             raise
-        raise CliError(f"{error}\n{left}") from None
+        raise CliError(f"{error}\n{outdated_note}") from None
     except click.exceptions.Exit:
         if services:
-            click.echo(left)
+            click.echo(outdated_note)
         raise
 
 
@@ -264,7 +264,7 @@ config = _command_group("config", ("ID", "Name", "CreatedAt", "UpdatedAt"))
 @click.option("-l", "--label", multiple=True, metavar="list", help="Secret labels")
 @click.option("--template-driver", metavar="string", help="Template driver")
 @click.pass_obj
-def create_secret(options: GlobalOptions, /, args: tuple[str, ...], driver: str | None, **given: Any) -> None:
+def create_secret(options: GlobalOptions, /, args: tuple[str, ...], driver: str | None, **flags: Any) -> None:
     """Create a secret from a file or STDIN as content"""
     spec = pb.SecretSpec(name=args[0])
     if driver:
@@ -275,17 +275,17 @@ def create_secret(options: GlobalOptions, /, args: tuple[str, ...], driver: str 
         raise CliError("secret file is required")
     else:
         spec.data = read_data(args[1])
-    click.echo(_create(options, spec, **given).secret_id)
+    click.echo(_create(options, spec, **flags).secret_id)
 
 
 @config.command("create", usage="[OPTIONS] CONFIG file|-", completes=by_position(words(), files))
 @click.option("-l", "--label", multiple=True, metavar="list", help="Config labels")
 @click.option("--template-driver", metavar="string", help="Template driver")
 @click.pass_obj
-def create_config(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def create_config(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Create a config from a file or STDIN"""
     spec = pb.ConfigSpec(name=args[0], data=read_data(args[1]))
-    click.echo(_create(options, spec, **given).config_id)
+    click.echo(_create(options, spec, **flags).config_id)
 
 
 def _create(

@@ -41,13 +41,13 @@ def status(ctx: click.Context, template: str | None, *, shows_all: bool) -> None
     if template:
         from swarmlet.cli.output.format_template import Fields, Template
 
-        shown = Fields(
+        fields = Fields(
             Healthy=is_healthy,
             Current=report.is_current,
             Problems=[_template_fields(problem) for problem in report.problems],
             Notes=list(report.notes),
         )
-        echo_rendered(Template(template).render(shown), template)
+        echo_rendered(Template(template).render(fields), template)
     else:
         from swarmlet.cli.output.status import StatusText
 

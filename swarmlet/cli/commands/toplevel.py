@@ -31,7 +31,7 @@ def version(options: GlobalOptions, template: str | None) -> None:
 
     system = os.uname()
     machine = _platform_fields(system.sysname, system.release, system.machine)
-    shown = Fields(Client=Fields(Version=__version__, **machine), Server=None)
+    fields = Fields(Client=Fields(Version=__version__, **machine), Server=None)
     failure: CliError | None = None
     try:
         client = options.connect()
@@ -43,15 +43,15 @@ def version(options: GlobalOptions, template: str | None) -> None:
             machine = _platform_fields(
                 *["", "", "", *session.run(client.remote, "uname -srm").output.split()][-3:]
             )
-        shown["Server"] = Fields(
+        fields["Server"] = Fields(
             Version=response.version, **machine, Runtime=response.runtime, FeatureLevel=response.feature_level
         )
     except CliError as error:
         failure = error
     if template:
-        click.echo(Template(template).render(shown))
+        click.echo(Template(template).render(fields))
     else:
-        parts = [(name, part) for name, part in shown.items() if part is not None]
+        parts = [(name, part) for name, part in fields.items() if part is not None]
         click.echo("\n\n".join(_part(name, part) for name, part in parts))
     if failure is not None:
         raise failure
@@ -97,10 +97,10 @@ def _fetch(client: Client, reference: str, kinds: Sequence[str]) -> Any:
 
     for kind in kinds:
         try:
-            found = client.get(getattr(pb, kind.capitalize()), reference)
+            stored_object = client.get(getattr(pb, kind.capitalize()), reference)
         except NotFound:
             continue
         if kind == "network":
-            return resource_of(client, found)
-        return with_defaults(found) if kind == "service" else found
+            return resource_of(client, stored_object)
+        return with_defaults(stored_object) if kind == "service" else stored_object
     raise CliError(f"no such object: {reference}")

@@ -69,8 +69,8 @@ class Choice:
 
     def __call__(self, text: str) -> str:
         if text.lower() not in self.words:
-            listed = ", ".join(f'"{word}"' for word in self.words)
-            raise ValueError(f"invalid {self.what} {text!r}: must be one of {listed}")
+            choices = ", ".join(f'"{word}"' for word in self.words)
+            raise ValueError(f"invalid {self.what} {text!r}: must be one of {choices}")
         return text.lower()
 
 
@@ -86,8 +86,8 @@ class Flag(click.ParamType):  # type: ignore[type-arg,unused-ignore]
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> list[CompletionItem]:
-        known = self._parse.words if isinstance(self._parse, Choice) else ()
-        return for_flag(words(*known))(ctx, param, incomplete)
+        choices = self._parse.words if isinstance(self._parse, Choice) else ()
+        return for_flag(words(*choices))(ctx, param, incomplete)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if not isinstance(value, str):
@@ -177,16 +177,16 @@ class Command(click.Command):
             self._check_arity(ctx, len(ctx.params.get("args", ())) + len(rest))
         return rest
 
-    def _check_arity(self, ctx: click.Context, given: int) -> None:
+    def _check_arity(self, ctx: click.Context, arg_count: int) -> None:
         """Raises UsageError unless the usage line allows this number of arguments."""
         least, greatest = self.arity
-        if given >= least and (greatest is None or given <= greatest):
+        if arg_count >= least and (greatest is None or arg_count <= greatest):
             return
         if greatest == 0:
             desired = "accepts no arguments"
         elif least == greatest:
             desired = f"requires {counted(least, 'argument')}"
-        elif greatest is None or given < least:
+        elif greatest is None or arg_count < least:
             desired = f"requires at least {counted(least, 'argument')}"
         else:
             desired = f"requires at most {counted(greatest, 'argument')}"
@@ -208,9 +208,13 @@ class Command(click.Command):
 
         options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
         params = ((max(option.opts, key=len), option.get_help_record(ctx)) for option in options)
-        left = {flag.lstrip("-"): record for flag, record in params if record is not None}
+        unlisted_flags = {flag.lstrip("-"): record for flag, record in params if record is not None}
         for heading, patterns in {**self._sections, "Options": "*"}.items():
-            if rows := [left.pop(flag) for word in patterns.split() for flag in fnmatch.filter(left, word)]:
+            if rows := [
+                unlisted_flags.pop(flag)
+                for word in patterns.split()
+                for flag in fnmatch.filter(unlisted_flags, word)
+            ]:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
 
@@ -261,11 +265,13 @@ def _checked(ctx: click.Context, args: list[str]) -> list[str]:
         if not _is_flag(arg):
             checked.append(arg)
             continue
-        found = _parse_long(ctx, options, arg) if arg.startswith("--") else _parse_short(ctx, options, arg)
-        checked += filter(None, (found.before, found.text))
-        if found.needs_value:
+        parsed_flag = (
+            _parse_long(ctx, options, arg) if arg.startswith("--") else _parse_short(ctx, options, arg)
+        )
+        checked += filter(None, (parsed_flag.before, parsed_flag.text))
+        if parsed_flag.needs_value:
             if not pending:
-                raise UsageError(f"flag needs an argument: {found.described}", ctx)
+                raise UsageError(f"flag needs an argument: {parsed_flag.described}", ctx)
             checked.append(pending.pop(0))
     return checked
 
@@ -338,12 +344,12 @@ class Group(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Completes names without importing subcommands, as click does to find out which are hidden."""
-        shown = [
+        subcommands = [
             CompletionItem(name, help=text)
             for name, text in self._visible_commands()
             if name.startswith(incomplete)
         ]
-        return _as_documented([*shown, *click.Command.shell_complete(self, ctx, incomplete)])
+        return _as_documented([*subcommands, *click.Command.shell_complete(self, ctx, incomplete)])
 
     def _visible_commands(self) -> Iterator[tuple[str, str]]:
         """Yields the names and short help texts of the visible commands."""

@@ -13,9 +13,9 @@ from click.shell_completion import CompletionItem
 Offer = Callable[[click.Context, str], Sequence[str | CompletionItem]]
 
 
-def words(*known: str) -> Offer:
+def words(*fixed_words: str) -> Offer:
     """Returns a completer that offers these fixed words."""
-    return lambda _ctx, text: [word for word in known if word.startswith(text)]
+    return lambda _ctx, text: [word for word in fixed_words if word.startswith(text)]
 
 
 def files(_ctx: click.Context, text: str) -> list[CompletionItem]:
@@ -38,8 +38,8 @@ def by_position(*offers: Offer) -> Offer:
     """Returns a completer that uses the nth completer for the nth argument, and none for later ones."""
 
     def offer(ctx: click.Context, text: str) -> Sequence[str | CompletionItem]:
-        given = len(ctx.params.get("args") or ())
-        return offers[given](ctx, text) if given < len(offers) else []
+        arg_count = len(ctx.params.get("args") or ())
+        return offers[arg_count](ctx, text) if arg_count < len(offers) else []
 
     return offer
 
@@ -75,8 +75,8 @@ _FILTERS: Mapping[str, str] = {
 def _filters(ctx: click.Context, text: str) -> Sequence[str]:
     """Completes --filter with the filters that the current command supports."""
     path = ctx.command_path.partition(" ")[2]
-    known = _FILTERS.get(path) or _FILTERS.get(f"system {path}", "")
-    return [word for word in known.split() if word.startswith(text)]
+    filter_names = _FILTERS.get(path) or _FILTERS.get(f"system {path}", "")
+    return [word for word in filter_names.split() if word.startswith(text)]
 
 
 ALWAYS: Mapping[str, Offer] = {

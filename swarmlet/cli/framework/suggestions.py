@@ -100,9 +100,9 @@ _MISSING = (
 """The errors of the daemon and of commands for names that do not exist."""
 
 
-def nearest(word: str, known: Iterable[str]) -> str | None:
+def nearest(word: str, known_names: Iterable[str]) -> str | None:
     """Returns the known name that `word` is most likely a typo of, or None."""
-    names = list(known)
+    names = list(known_names)
     close = get_close_matches(word.lower(), names, n=1, cutoff=0.7)
     # Two swapped letters make short words too different for the cutoff.
     anagrams = (name for name in names if sorted(name) == sorted(word.lower()) and name != word)
@@ -122,9 +122,9 @@ def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
         return _did_you_mean(" ".join([str(root.info_name), name, *rest]))
     if (ctx is root or group.name in _GROUPS_OF_SERVICES) and (habit := _COMMAND_ALTERNATIVES.get(name)):
         return f"Instead: {habit}\n"
-    found = nearest(name, group.list_commands(ctx))
-    if found is not None:
-        return _did_you_mean(f"{ctx.command_path} {found}")
+    suggestion = nearest(name, group.list_commands(ctx))
+    if suggestion is not None:
+        return _did_you_mean(f"{ctx.command_path} {suggestion}")
     # The same verb with another noun would act on another object.
     for kind in _COMMAND_GROUPS if ctx is root or group.name in ("swarm", "system") else ():
         below = root.command.get_command(ctx, kind)
@@ -149,8 +149,8 @@ def for_flag(ctx: click.Context, name: str) -> str:
     if ctx is not root and name in _visible_flag_names(root.command):
         command = ctx.command_path.partition(" ")[2]
         return f"{name} belongs before the command: {root.info_name} {name} ... {command}\n"
-    found = nearest(name, flags) if name.startswith("--") else None
-    return _did_you_mean(found) if found else ""
+    suggestion = nearest(name, flags) if name.startswith("--") else None
+    return _did_you_mean(suggestion) if suggestion else ""
 
 
 def for_arguments(ctx: click.Context, arguments: Sequence[str]) -> str:
@@ -172,7 +172,7 @@ def for_names(options: GlobalOptions, error: str) -> str:
     from swarmlet.client.requests import names_of
 
     lines = ""
-    for kind, name in {found.groups() for pattern in _MISSING for found in pattern.finditer(error)}:
+    for kind, name in {match.groups() for pattern in _MISSING for match in pattern.finditer(error)}:
         meant = nearest(name.strip("\"'"), names_of(options, f"{kind}s"))
         if meant is not None and meant != name:
             lines += _did_you_mean(meant)

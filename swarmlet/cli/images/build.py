@@ -32,7 +32,7 @@ from swarmlet.registry.reference import with_tag
 _IMAGE_CONTEXT = "docker-image://"
 
 
-def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[str]:
+def build_images(client: Client, stack: Stack, flags: Mapping[str, Any]) -> set[str]:
     """Builds the stack's images, and pushes them.
 
     Returns the names of the services that got an image. Raises CliError. A dry run builds, since only that
@@ -47,7 +47,7 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
             image = images[key]
             if image in built:
                 continue
-            if given.get("no_build"):
+            if flags.get("no_build"):
                 built[image] = _local_variants(image, platforms, files)
                 continue
             built[image] = []
@@ -56,13 +56,13 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
                 is_foreign = _without_variant(platform) != (own_platform or _without_variant(platform))
                 tag = _foreign_tag(image, platform) if is_foreign else image
                 section = _for_foreign_platform(key, build, stack, platform) if is_foreign else build
-                _build(key, section, tag, platform, stack.variables, quiet=given["quiet"])
+                _build(key, section, tag, platform, stack.variables, quiet=flags["quiet"])
                 saved = files.enter_context(saved_image(tag))
                 built[image] += usable_variants(image, saved, [_without_variant(platform)])
         specs = {image: spec_of(image, variants) for image, variants in built.items()}
-        if not given["dry_run"]:
+        if not flags["dry_run"]:
             for image, variants in built.items():
-                push(client, image, specs[image], variants, display_for(quiet=given["quiet"]))
+                push(client, image, specs[image], variants, display_for(quiet=flags["quiet"]))
     return {spec.name for spec in stack.services.values() if _use_built(spec, specs)}
 
 
@@ -123,17 +123,19 @@ def _local_variants(image: str, platforms: Sequence[str], files: ExitStack) -> l
     tags = {platform: _foreign_tag(image, platform) for platform in platforms}
     foreign = {platform: tag for platform, tag in tags.items() if _has_image(tag)}
     saved = files.enter_context(saved_image(image)) if not foreign or _has_image(image) else None
-    own = saved.platforms if saved is not None else []
-    found = [
+    saved_platforms = saved.platforms if saved is not None else []
+    variants = [
         variant
         for platform, tag in foreign.items()
-        if platform not in own
+        if platform not in saved_platforms
         for variant in usable_variants(image, files.enter_context(saved_image(tag)), [platform])
     ]
-    left = [platform for platform in platforms if platform in own or platform not in foreign]
-    if saved is not None and (not found or set(left) & set(own)):
-        found += usable_variants(image, saved, left)
-    return found
+    remaining_platforms = [
+        platform for platform in platforms if platform in saved_platforms or platform not in foreign
+    ]
+    if saved is not None and (not variants or set(remaining_platforms) & set(saved_platforms)):
+        variants += usable_variants(image, saved, remaining_platforms)
+    return variants
 
 
 def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:

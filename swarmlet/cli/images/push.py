@@ -47,8 +47,8 @@ def node_platforms(client: Client) -> list[str]:
 
     Warns of each platform that is left out.
     """
-    known = client.find(pb.Node)
-    nodes = [node for node in known if stores_images(node)]
+    all_nodes = client.find(pb.Node)
+    nodes = [node for node in all_nodes if stores_images(node)]
     if not nodes:
         raise CliError(
             "no node can take an image: that needs a Docker Engine and this version of Swarmlet; "
@@ -56,12 +56,12 @@ def node_platforms(client: Client) -> list[str]:
         )
     working = [node for node in nodes if node.spec.availability != pb.NODE_AVAILABILITY_DRAIN]
     platforms = {platform_of(node) for node in working or nodes}
-    candidates = [*nodes, *(node for node in known if node.status.state == pb.NODE_STATE_DOWN)]
+    candidates = [*nodes, *(node for node in all_nodes if node.status.state == pb.NODE_STATE_DOWN)]
     left_out = {
         platform_of(node) for node in candidates if node.description.engine.runtime == "docker"
     } - platforms
-    advice = "is left out, since its nodes are down or drained: run this command again when one is back"
-    warn((f"the platform {platform} {advice}" for platform in sorted(left_out)), "WARNING: ")
+    explanation = "is left out, since its nodes are down or drained: run this command again when one is back"
+    warn((f"the platform {platform} {explanation}" for platform in sorted(left_out)), "WARNING: ")
     return sorted(platforms)
 
 
@@ -184,14 +184,14 @@ class _Upload:
             layer_bytes=[layer.size_bytes for layer in layers],
             sends_all_layers=sends_all_layers,
         )
-        wanted: queue.SimpleQueue[int] = queue.SimpleQueue()
+        present_layers: queue.SimpleQueue[int] = queue.SimpleQueue()
         has_begun = False
 
         def attempt() -> Iterator[pb.PushImageRequest]:
-            nonlocal wanted, has_begun
-            self._wanted = wanted = queue.SimpleQueue()
+            nonlocal present_layers, has_begun
+            self._wanted = present_layers = queue.SimpleQueue()
             has_begun = False
-            return self._requests(first, wanted)
+            return self._requests(first, present_layers)
 
         self._responses = self.client.stream(
             self.client.control.PushImage, attempt, may_repeat=self._may_repeat
@@ -202,7 +202,7 @@ class _Upload:
             has_begun = True
             self.may_lack_layers = response.layers_present > 0
             if response.HasField("layers_present"):
-                wanted.put(response.layers_present)
+                present_layers.put(response.layers_present)
             elif response.copying_to:
                 self.display.show(self.line, f"copying to {', '.join(response.copying_to)}")
             elif response.stored_on:
@@ -212,21 +212,21 @@ class _Upload:
         raise CliError(self._failure)
 
     def _requests(
-        self, first: pb.PushImageRequest, wanted: queue.SimpleQueue[int]
+        self, first: pb.PushImageRequest, present_layers: queue.SimpleQueue[int]
     ) -> Iterator[pb.PushImageRequest]:
         """Yields `first`, and then the archive's chunks without the layers that the nodes have.
 
-        Runs in a thread of its own, and gets the number of those layers from `wanted`.
+        Runs in a thread of its own, and gets the number of those layers from `present_layers`.
         """
         yield first
-        present = wanted.get()
+        present = present_layers.get()
         total_bytes = sum(layer.size_bytes for layer in layers_to_send(self.variant, present))
         done_bytes = 0.0
         archive = write_archive(self.spec.name, self.variant, present)
         try:
             while True:
                 with self._reading:
-                    if wanted is not self._wanted:
+                    if present_layers is not self._wanted:
                         return
                     part = next(archive, None)
                 if part is None:

@@ -60,7 +60,7 @@ def put_images(
     client: Client,
     specs: Collection[pb.ServiceSpec],
     existing: Mapping[str, pb.Service],
-    given: Mapping[str, Any],
+    flags: Mapping[str, Any],
     *,
     follows_file: bool = True,
 ) -> dict[str, PinnedImage]:
@@ -73,31 +73,35 @@ def put_images(
     set, as with Docker's `stack deploy`.
     """
     images = {spec.name: spec.labels[IMAGE_LABEL] for spec in specs}
-    with_auth = given["with_registry_auth"]
+    with_auth = flags["with_registry_auth"]
     auths = {image: registry_auth(image) if with_auth else b"" for image in set(images.values())}
     lookups = {name: Lookup(image, auths[image], existing.get(name)) for name, image in images.items()}
-    when = given["resolve_image"]
+    when = flags["resolve_image"]
     before = {name: _deployed_image(existing.get(name), image) for name, image in images.items()}
     if follows_file or when == "always":
         before = {name: _if_version_of(before[name], image) for name, image in images.items()}
-    kept = {name: image for name, image in before.items() if image is not None}
-    requested = [lookup for name, lookup in lookups.items() if when == "always" or name not in kept]
+    kept_images = {name: image for name, image in before.items() if image is not None}
+    requested = [lookup for name, lookup in lookups.items() if when == "always" or name not in kept_images]
     _resolve_all(client, requested, send_request=when != "never")
     errors = filter(None, (outdated_error(lookup.found, lookup.current) for lookup in requested))
     fail_with([f"{error}, or keep the image with --resolve-image changed" for error in errors])
     if when == "always":
         # A registry that cannot be reached for a moment is no reason to replace tasks.
-        kept = {name: image for name, image in kept.items() if _is_missed(lookups[name].found, image)}
-        _report_kept(kept, {name: lookups[name].found.explanation for name in kept})
-    warn(warnings_of(lookup.found for name, lookup in lookups.items() if name not in kept))
+        kept_images = {
+            name: image for name, image in kept_images.items() if _is_missed(lookups[name].found, image)
+        }
+        _report_kept(kept_images, {name: lookups[name].found.explanation for name in kept_images})
+    warn(warnings_of(lookup.found for name, lookup in lookups.items() if name not in kept_images))
     warn(dict.fromkeys(lookup.warning for lookup in requested if lookup.warning))
     for spec in specs:
         # A lookup may lack the platforms, which the same image then keeps.
-        for image in filter(None, (before[spec.name], kept.get(spec.name) or lookups[spec.name].found)):
+        for image in filter(
+            None, (before[spec.name], kept_images.get(spec.name) or lookups[spec.name].found)
+        ):
             image.apply_to(spec.task_template)
         container, lookup = spec.task_template.container_spec, lookups[spec.name]
         container.pull_auth = lookup.login
-        is_set_by_hand = spec.name in kept and not _if_version_of(kept[spec.name], lookup.image)
+        is_set_by_hand = spec.name in kept_images and not _if_version_of(kept_images[spec.name], lookup.image)
         if with_auth and is_set_by_hand and not have_same_registry(container.image, lookup.image):
             # No registry may get the login of another.
             container.pull_auth = registry_auth(container.image)
@@ -133,11 +137,11 @@ def pinned_push(spec: pb.PushedImageSpec) -> PinnedImage:
     )
 
 
-def lost_images(listed: Iterable[pb.ListedImage]) -> list[str]:
+def lost_images(listed_images: Iterable[pb.ListedImage]) -> list[str]:
     """A sentence for each pushed image that services need and no node has."""
     return [
         f"image {entry.image.spec.name} of {', '.join(entry.services)} is on no node that is up: {PUSH_AGAIN}"
-        for entry in listed
+        for entry in listed_images
         if entry.services and not entry.hostnames
     ]
 
@@ -187,14 +191,14 @@ def _retry_with_stored_logins(client: Client, lookups: Collection[Lookup]) -> No
             return
         raise
     for service_id, resolved in response.images.items():
-        lookup, found = by_id[service_id], PinnedImage.from_message(resolved)
-        if lookup.login and not found.reason:
+        lookup, pinned_image = by_id[service_id], PinnedImage.from_message(resolved)
+        if lookup.login and not pinned_image.reason:
             lookup.login = b""
             lookup.warning = (
                 f"the login of --with-registry-auth does not work ({lookup.found.reason}), so the stored one "
                 'stays: run "docker login"'
             )
-        lookup.found = lookup.found.after_retry(found)
+        lookup.found = lookup.found.after_retry(pinned_image)
 
 
 def _retry_with_own_logins(lookups: Collection[Lookup]) -> None:
@@ -206,14 +210,14 @@ def _retry_with_own_logins(lookups: Collection[Lookup]) -> None:
             logins[image] = login_for(image)
     pinned = pin_all({image: login for image, login in logins.items() if login})
     for lookup in lookups:
-        if (found := pinned.get(lookup.image)) is None:
+        if (pinned_image := pinned.get(lookup.image)) is None:
             continue
-        if (lookup.found.is_denied or lookup.found.is_rate_limited) and not found.reason:
+        if (lookup.found.is_denied or lookup.found.is_rate_limited) and not pinned_image.reason:
             lookup.warning = (
                 f"image {with_tag(lookup.image)} needs your login, which the nodes do not have: "
                 "add --with-registry-auth so that they can pull it"
             )
-        lookup.found = lookup.found.after_retry(found)
+        lookup.found = lookup.found.after_retry(pinned_image)
 
 
 def _share_builds_with_steps(specs: Collection[pb.ServiceSpec]) -> None:
@@ -230,19 +234,19 @@ def _is_for_containers(client: Client) -> bool:
     return is_here or any(node.description.engine.runtime == "docker" for node in client.find(pb.Node))
 
 
-def _report_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) -> None:
+def _report_kept(kept_images: Mapping[str, PinnedImage], reasons: Mapping[str, str]) -> None:
     """Says once for each reason which services keep their images."""
     for reason in dict.fromkeys(reasons.values()):
         names = [name for name, other in reasons.items() if other == reason]
         if len(names) == 1:
-            click.echo(f"service {names[0]} keeps its image {kept[names[0]].name}: {reason}", err=True)
+            click.echo(f"service {names[0]} keeps its image {kept_images[names[0]].name}: {reason}", err=True)
         else:
             click.echo(f"services {', '.join(names)} keep their images: {reason}", err=True)
 
 
-def _is_missed(found: PinnedImage, before: PinnedImage) -> bool:
+def _is_missed(pinned_image: PinnedImage, before: PinnedImage) -> bool:
     """Whether the lookup failed for an image that `before` already pins, so that the old pin is kept."""
-    return bool(found.reason) and not is_unpinned(before.name)
+    return bool(pinned_image.reason) and not is_unpinned(before.name)
 
 
 def _deployed_image(current: pb.Service | None, image: str) -> PinnedImage | None:

@@ -85,8 +85,8 @@ class Row(Fields):
     """A line's values, and methods that JSON output leaves out."""
 
     def __init__(self, row: Mapping[str, Any]) -> None:
-        shown = (key for key in sorted(row) if key[0].isupper() and not isinstance(row[key], Method))
-        super().__init__((key, row[key]) for key in shown)
+        public_keys = (key for key in sorted(row) if key[0].isupper() and not isinstance(row[key], Method))
+        super().__init__((key, row[key]) for key in public_keys)
         self._row = row
 
     def __contains__(self, name: object) -> bool:
@@ -98,8 +98,8 @@ class Row(Fields):
 
 def label_fields(labels: Mapping[str, str]) -> dict[str, Any]:
     """Returns the template fields `{{.Labels}}`, and `{{.Label "name"}}` for a single label."""
-    shown = ",".join(f"{key}={labels[key]}" for key in sorted(labels))
-    return {"Labels": shown, "Label": Method(lambda name: labels.get(name, ""))}
+    labels_text = ",".join(f"{key}={labels[key]}" for key in sorted(labels))
+    return {"Labels": labels_text, "Label": Method(lambda name: labels.get(name, ""))}
 
 
 def column_titles(headers: Mapping[str, str]) -> dict[str, Any]:
@@ -112,9 +112,9 @@ def _label_title(name: str) -> str:
     return name.rpartition(".")[2].replace("-", " ").replace("_", " ")
 
 
-def struct_of(found: Message | dict[str, Any]) -> Fields:
+def struct_of(value: Message | dict[str, Any]) -> Fields:
     """Wraps an object for templates, with Docker's field names and Go's zero values for unset fields."""
-    return _with_fields(found) if isinstance(found, dict) else _Struct(found.DESCRIPTOR, to_docker(found))
+    return _with_fields(value) if isinstance(value, dict) else _Struct(value.DESCRIPTOR, to_docker(value))
 
 
 def _with_fields(value: Any) -> Any:
@@ -139,8 +139,8 @@ class _Resource(Fields):
 class _Struct(Fields):
     """A message for templates: `json` prints Docker's JSON, and paths can also reach unset fields."""
 
-    def __init__(self, descriptor: Any, shown: Mapping[str, Any]) -> None:
-        super().__init__(shown)
+    def __init__(self, descriptor: Any, document: Mapping[str, Any]) -> None:
+        super().__init__(document)
         self._fields = {f.json_name: f for f in descriptor.fields}
 
     def __bool__(self) -> bool:

@@ -23,7 +23,7 @@ _CELL_PADDING = 3
 def write_rows(
     rows: Iterable[Mapping[str, Any]],
     headers: Mapping[str, str],
-    shown: Iterable[str] = (),
+    columns: Iterable[str] = (),
     *,
     template: str | None = None,
     quiet: bool = False,
@@ -31,12 +31,12 @@ def write_rows(
     """Prints `rows`, whose keys are Docker's placeholders.
 
     `headers` maps placeholders to column titles. Without `--format`, or with "table", the columns are
-    those in `shown`, or all. A row's keys with a small first letter are for this table alone.
+    those in `columns`, or all. A row's keys with a small first letter are for this table alone.
     """
     chosen = template or "table"
     if chosen == "table":
         # The default tables need not wait for the import of Go's templates.
-        text = "{ID}" if quiet else "\t".join(f"{{{name}}}" for name in shown or headers)
+        text = "{ID}" if quiet else "\t".join(f"{{{name}}}" for name in columns or headers)
         plain = [text.format_map(_cells(row)) for row in rows]
         _echo_lines(plain if quiet else _align([text.format_map(headers), *plain]))
         return

@@ -46,11 +46,15 @@ def _filled(*fields: tuple[str, object]) -> Iterator[str]:
     return (f"{title}{value}" for title, value in fields if value)
 
 
-def describe(found: Any) -> str:
+def describe(stored_object: Any) -> str:
     """Formats a service, a node, a secret or a config for `inspect --pretty`."""
-    if isinstance(found, pb.Service):
-        return pretty_service(found)
-    return _pretty_node(found) if isinstance(found, pb.Node) else _pretty_secret_or_config(found)
+    if isinstance(stored_object, pb.Service):
+        return pretty_service(stored_object)
+    return (
+        _pretty_node(stored_object)
+        if isinstance(stored_object, pb.Node)
+        else _pretty_secret_or_config(stored_object)
+    )
 
 
 def pretty_service(service: pb.Service) -> str:
@@ -418,25 +422,25 @@ def _manager_status_lines(node: pb.Node) -> Iterator[str]:
     yield f" Leader:\t\t{'Yes' if status.leader else 'No'}"
 
 
-def _pretty_secret_or_config(found: pb.Secret | pb.Config) -> str:
-    labels = _pairs("Labels:", found.spec.labels, " - ")
-    if isinstance(found, pb.Secret):
+def _pretty_secret_or_config(payload: pb.Secret | pb.Config) -> str:
+    labels = _pairs("Labels:", payload.spec.labels, " - ")
+    if isinstance(payload, pb.Secret):
         lines = [
-            f"ID:              {found.id}",
-            f"Name:              {found.spec.name}",
+            f"ID:              {payload.id}",
+            f"Name:              {payload.spec.name}",
             *labels,
-            f"Driver:            {found.spec.driver.name}",
-            f"Created at:        {_format_timestamp(found.created_at)}",
-            f"Updated at:        {_format_timestamp(found.updated_at)}",
+            f"Driver:            {payload.spec.driver.name}",
+            f"Created at:        {_format_timestamp(payload.created_at)}",
+            f"Updated at:        {_format_timestamp(payload.updated_at)}",
         ]
     else:
         lines = [
-            f"ID:\t\t\t{found.id}",
-            f"Name:\t\t\t{found.spec.name}",
+            f"ID:\t\t\t{payload.id}",
+            f"Name:\t\t\t{payload.spec.name}",
             *labels,
-            f"Created at:            \t{_format_timestamp(found.created_at)}",
-            f"Updated at:            \t{_format_timestamp(found.updated_at)}",
+            f"Created at:            \t{_format_timestamp(payload.created_at)}",
+            f"Updated at:            \t{_format_timestamp(payload.updated_at)}",
             "Data:",
-            *found.spec.data.decode(errors="replace").split("\n"),
+            *payload.spec.data.decode(errors="replace").split("\n"),
         ]
     return _joined(lines)

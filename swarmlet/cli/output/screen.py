@@ -68,10 +68,10 @@ class PlainDisplay(Display):
         is_countdown: bool = False,
         is_slow: bool = False,
     ) -> None:
-        known = self._lines.get(name)
-        if (share is not None and not is_slow) or known == text:
+        last_text = self._lines.get(name)
+        if (share is not None and not is_slow) or last_text == text:
             return
-        if is_countdown and known is not None and known.partition(" ")[0] == text.partition(" ")[0]:
+        if is_countdown and last_text is not None and last_text.partition(" ")[0] == text.partition(" ")[0]:
             return
         self._lines[name] = text
         self._out.write(f"{_labelled(name, text)}\n")

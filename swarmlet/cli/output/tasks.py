@@ -107,9 +107,9 @@ def write_tasks(
     previous = ""
     for task in ordered:
         name = names.task(task)
-        shown = f" \\_ {name}" if is_table and name == previous else name
+        name_column = f" \\_ {name}" if is_table and name == previous else name
         rows.append(
-            {**_task_row(task, names, truncate=not no_trunc, now=now, stopping=stopping), "Name": shown}
+            {**_task_row(task, names, truncate=not no_trunc, now=now, stopping=stopping), "Name": name_column}
         )
         previous = name
     write_rows(rows, _HEADERS, template=template, quiet=quiet)
@@ -183,9 +183,9 @@ class _Range(NamedTuple):
     last: pb.PortConfig
 
 
-def _continues(known: _Range, port: pb.PortConfig) -> bool:
+def _continues(port_range: _Range, port: pb.PortConfig) -> bool:
     """Whether the port extends the range: the next published port, with the same or the next target."""
-    first, last = known
+    first, last = port_range
     if (port.protocol, port.host_ip) != (last.protocol, last.host_ip):
         return False
     one_target = port.target_port == last.target_port == first.target_port

@@ -132,9 +132,9 @@ class PortWaiter:
             limit_seconds = STARTING_TIMEOUT_SECONDS if self.is_starting else LISTENING_TIMEOUT_SECONDS
             if not faults and (not unserved or running_seconds + waited >= limit_seconds):
                 late = f"{limit_seconds:.0f} s after its start, " if self.is_starting else ""
-                advice = f". {_ADD_CHECK}" if self.is_starting else ""
+                hint = f". {_ADD_CHECK}" if self.is_starting else ""
                 self.warnings = [
-                    f"Warning: {late}{text}{advice}" if text in unserved else f"Warning: {text}"
+                    f"Warning: {late}{text}{hint}" if text in unserved else f"Warning: {text}"
                     for text in warnings
                 ]
                 self.is_starting = False
@@ -160,8 +160,8 @@ def readiness_warnings(tasks: Iterable[tuple[str, pb.Task]]) -> list[str]:
 
 def _awaited_hosts(response: pb.ListRoutesResponse, service_id: str) -> list[str]:
     """Returns the host names of the service's routes whose first certificate is about to be issued."""
-    own = (status for status in response.routes if status.service_id == service_id)
-    return [status.route.host for status in own if expects_certificate(status)]
+    service_routes = (status for status in response.routes if status.service_id == service_id)
+    return [status.route.host for status in service_routes if expects_certificate(status)]
 
 
 def _probe_ports(client: Client, service: pb.Service) -> tuple[list[str], dict[str, pb.NetworkFinding]]:
@@ -169,12 +169,12 @@ def _probe_ports(client: Client, service: pb.Service) -> tuple[list[str], dict[s
     if service.HasField("endpoint") and service.endpoint.spec != service.spec.endpoint_spec:
         return [f"service {service.spec.name} has not been given its published ports yet"], {}
     request = pb.DiagnoseNetworksRequest(reference=service.id, published_ports=True)
-    found: list[pb.NetworkFinding] = []
+    findings: list[pb.NetworkFinding] = []
     for response in client.stream(client.control.DiagnoseNetworks, lambda: request):
-        found.extend(response.diagnosis.findings)
-    faults = [finding for finding in found if finding.kind in _NODE_FAULTS]
+        findings.extend(response.diagnosis.findings)
+    faults = [finding for finding in findings if finding.kind in _NODE_FAULTS]
     names = hostnames(client) if faults else {}
     return (
         [f"{names.get(finding.node_id, finding.node_id)}: {finding.text}" for finding in faults],
-        {f"{finding.text}; {finding.advice}": finding for finding in found if finding.kind in _WARNINGS},
+        {f"{finding.text}; {finding.advice}": finding for finding in findings if finding.kind in _WARNINGS},
     )

@@ -35,10 +35,10 @@ def expects_certificate(route: pb.RouteStatus) -> bool:
 
 def _route_problems(route: pb.RouteStatus) -> list[str]:
     is_served = route.running_tasks or route.route.options.redirect_to
-    found = [] if is_served else [route.problem or "no task serves it"]
+    problems = [] if is_served else [route.problem or "no task serves it"]
     state = state_of(route.certificate, datetime.now(UTC))
     if state.word == "expired":
-        found.append(f"its certificate is {state}")
+        problems.append(f"its certificate is {state}")
     elif state.word in ("pending", "failed"):
-        found.append(f"it has no certificate yet ({state.error or 'see `swarmlet route ls`'})")
-    return found
+        problems.append(f"it has no certificate yet ({state.error or 'see `swarmlet route ls`'})")
+    return problems

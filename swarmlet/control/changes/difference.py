@@ -76,9 +76,9 @@ def _diff_messages(path: str, old: Message | None, new: Message | None) -> Itera
         # A zero that appears with its message may mean something: a parallelism of 0 is "all at once".
         if before != after or (field.message_type is None and values[0] != values[1]):
             name = f"{path}.{field.json_name}" if path else field.json_name
-            for found in _diff_field(name, field, before, after, *values):
+            for difference in _diff_field(name, field, before, after, *values):
                 is_found = True
-                yield found
+                yield difference
     if is_found:
         return
     if old is None or new is None:
@@ -149,10 +149,10 @@ def _variables(texts: Sequence[str]) -> dict[str, Any]:
     return _by_key([(name, value if equals else True) for name, equals, value in parts])
 
 
-def _items(messages: Sequence[Message], shown: Sequence[Any]) -> dict[str, Any]:
+def _items(messages: Sequence[Message], documents: Sequence[Any]) -> dict[str, Any]:
     """Pairs each message of a list with its JSON form, keyed by what identifies the item."""
     pairs = []
-    for position, (message, item) in enumerate(zip(messages, shown, strict=True)):
+    for position, (message, item) in enumerate(zip(messages, documents, strict=True)):
         key = next((item[name] for name in _ITEM_KEYS if isinstance(item, dict) and name in item), position)
         name = route_name(message) if isinstance(message, pb.Route) else str(key)
         pairs.append((name, _Item(message, item)))
@@ -161,9 +161,9 @@ def _items(messages: Sequence[Message], shown: Sequence[Any]) -> dict[str, Any]:
 
 def _by_key(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     """Builds a dict from the pairs, and numbers repeated keys: `53`, `53 #2`."""
-    seen: Counter[str] = Counter()
-    found = {}
+    key_counts: Counter[str] = Counter()
+    values_by_key = {}
     for key, value in pairs:
-        seen[key] += 1
-        found[key if seen[key] == 1 else f"{key} #{seen[key]}"] = value
-    return found
+        key_counts[key] += 1
+        values_by_key[key if key_counts[key] == 1 else f"{key} #{key_counts[key]}"] = value
+    return values_by_key

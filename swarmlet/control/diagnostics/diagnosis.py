@@ -97,12 +97,12 @@ def _scope_of_service(view: Tables, reference: str) -> Scope:
         service = find_named(view.services, reference)
     except NotFound:
         raise NotFound(f"no such network or service: {reference}") from None
-    found = [attachment.target for attachment in service.spec.task_template.networks]
+    network_ids = [attachment.target for attachment in service.spec.task_template.networks]
     ingress = view.ingress_network()
     if ingress is not None and networks.needs_ingress(service.spec.endpoint_spec):
-        found.append(ingress.id)
-    known = (view.networks.get(network_id) for network_id in found)
-    overlays = tuple(n.id for n in known if n is not None and not networks.is_node_local(n))
+        network_ids.append(ingress.id)
+    stored_networks = (view.networks.get(network_id) for network_id in network_ids)
+    overlays = tuple(n.id for n in stored_networks if n is not None and not networks.is_node_local(n))
     if not overlays:
         raise InvalidArgument(f"service {service.spec.name} is on no overlay network and publishes no port")
     return Scope(overlays, service.id)

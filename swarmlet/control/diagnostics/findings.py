@@ -42,26 +42,28 @@ def find_faults(
     """
     responses = [response for response in reports if response.node_id in after.nodes]
     desired = frozenset(network_ids)
-    found = list(path_findings(before, after, responses))
+    findings = list(path_findings(before, after, responses))
     port_faults = port_findings(before.published, after.published, reports)
-    found += without_secondary_findings(port_faults) if any(f.kind in CUT for f in found) else port_faults
+    findings += (
+        without_secondary_findings(port_faults) if any(f.kind in CUT for f in findings) else port_faults
+    )
     for response in responses:
         if not response.HasField("report"):
-            found.append(_missing_report_finding(after, response))
+            findings.append(_missing_report_finding(after, response))
             continue
-        found += _node_findings(response)
-        found += _clock_skew_findings(response)
-        found += _data_path_findings(after, response)
-        found += _kernel_findings(after, response)
+        findings += _node_findings(response)
+        findings += _clock_skew_findings(response)
+        findings += _data_path_findings(after, response)
+        findings += _kernel_findings(after, response)
         if not response.report.without_overlays:
-            found += _unattached(before, after, desired, response)
-        found += _dns_findings(before, after, response)
-        found += _without_encryption(after, desired, response)
-        found += _overlaps(after, desired, after.nodes[response.node_id])
-    found.sort(key=lambda f: (f.severity, after.hostname(f.node_id), f.network_id, f.kind, f.text))
-    for finding in found[:FINDINGS_MAX]:
+            findings += _unattached(before, after, desired, response)
+        findings += _dns_findings(before, after, response)
+        findings += _without_encryption(after, desired, response)
+        findings += _overlaps(after, desired, after.nodes[response.node_id])
+    findings.sort(key=lambda f: (f.severity, after.hostname(f.node_id), f.network_id, f.kind, f.text))
+    for finding in findings[:FINDINGS_MAX]:
         finding.kind, finding.text = finding.kind[:KIND_LENGTH_MAX], finding.text[:TEXT_LENGTH_MAX]
-    return found[:FINDINGS_MAX]
+    return findings[:FINDINGS_MAX]
 
 
 def _missing_report_finding(facts: NetworkState, response: pb.NodeNetworkReport) -> pb.NetworkFinding:
@@ -221,7 +223,7 @@ def _unattached(
     before: NetworkState, after: NetworkState, network_ids: frozenset[str], response: pb.NodeNetworkReport
 ) -> Iterator[pb.NetworkFinding]:
     """Reports running tasks whose address on a network is not known to the node."""
-    known = {
+    reported_addresses = {
         NetworkIP(network.network_id, address)
         for network in response.report.networks
         for address in network.addresses
@@ -236,7 +238,7 @@ def _unattached(
         if ran_throughout and resident.service_id and ":" not in address.ip:
             missing[address.network_id].append(address)
     for network_id, addresses in missing.items():
-        gone = [a for a in addresses if a not in known and tuple(a) not in lost]
+        gone = [a for a in addresses if a not in reported_addresses and tuple(a) not in lost]
         if network_id in network_ids and gone:
             tasks = first_few([after.residents[address].name for address in gone])
             service = after.residents[gone[0]].service_name

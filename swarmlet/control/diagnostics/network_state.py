@@ -66,10 +66,10 @@ class NetworkState:
     @cached_property
     def by_node(self) -> Mapping[str, Sequence[NetworkIP]]:
         """The addresses in use on each node, by node id."""
-        found: dict[str, list[NetworkIP]] = defaultdict(list)
+        addresses_by_node: dict[str, list[NetworkIP]] = defaultdict(list)
         for address, resident in self.residents.items():
-            found[resident.node_id].append(address)
-        return found
+            addresses_by_node[resident.node_id].append(address)
+        return addresses_by_node
 
     @cached_property
     def by_name(self) -> Mapping[str, frozenset[str]]:
@@ -77,15 +77,15 @@ class NetworkState:
 
         Names are in lower case; a service's name also has the addresses of its tasks.
         """
-        found: dict[str, set[str]] = defaultdict(set)
+        addresses_by_name: dict[str, set[str]] = defaultdict(set)
         of_service = {i: {s.name.lower(), *s.aliases} for i, s in self.services.items()}
         for service_id, service in self.services.items():
             for name in of_service[service_id]:
-                found[name] |= service.virtual_ips
+                addresses_by_name[name] |= service.virtual_ips
         for address, resident in self.residents.items():
             for name in of_service.get(resident.service_id, resident.names):
-                found[name].add(address.ip)
-        return {name: frozenset(addresses) for name, addresses in found.items()}
+                addresses_by_name[name].add(address.ip)
+        return {name: frozenset(addresses) for name, addresses in addresses_by_name.items()}
 
     @cached_property
     def served(self) -> Set[tuple[str, str]]:
@@ -110,7 +110,7 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
     """
     ingress = [network.id for network in view.networks.find("ingress", True)]
     desired = list(dict.fromkeys((*network_ids, *ingress)))
-    found = [network for network in (view.networks.get(i) for i in desired) if network is not None]
+    chosen_networks = [network for network in (view.networks.get(i) for i in desired) if network is not None]
     residents: dict[NetworkIP, AddressOwner] = {}
     services: dict[str, NamedService] = {}
     for node in view.nodes:
@@ -126,7 +126,7 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
                     name, node.id, names=names
                 )
     # A container looks a name up on all of its networks, not only on those that are diagnosed.
-    for network in list(view.networks) if network_ids else found:
+    for network in list(view.networks) if network_ids else chosen_networks:
         async for task in cooperatively(view.tasks.find("network", network.id)):
             is_running = taskstate.is_running(task) and not task.one_off
             resident = AddressOwner(task.name, task.node_id, task.service_id, task.service_name, is_running)
@@ -139,7 +139,7 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
     includes_ports = service_id or not ingress or ingress[0] in network_ids
     published = read_published(view, service_id) if includes_ports else {}
     nodes = {node.id: node for node in view.nodes}
-    return NetworkState(nodes, {n.id: n for n in found}, residents, services, published)
+    return NetworkState(nodes, {n.id: n for n in chosen_networks}, residents, services, published)
 
 
 def read_published(view: Tables, service_id: str = "") -> Mapping[str, Published]:

@@ -42,15 +42,15 @@ def port_findings(
     """
     ranges: dict[tuple[_Problem, int], list[list[pb.PortConfig]]] = defaultdict(list)
     for problem, port in sorted(
-        _problems(before, after, reports), key=lambda found: _protocol_and_port(found[1])
+        _problems(before, after, reports), key=lambda entry: _protocol_and_port(entry[1])
     ):
-        known = ranges[problem, port.protocol]
-        if known and _continues_range(known[-1][-1], port):
-            known[-1].append(port)
+        problem_ranges = ranges[problem, port.protocol]
+        if problem_ranges and _continues_range(problem_ranges[-1][-1], port):
+            problem_ranges[-1].append(port)
         else:
-            known.append([port])
-    for (problem, _), known in ranges.items():
-        for ports in known:
+            problem_ranges.append([port])
+    for (problem, _), problem_ranges in ranges.items():
+        for ports in problem_ranges:
             finding = problem.describe(problem, ports)
             finding.port_count = len(ports)
             yield finding
@@ -68,11 +68,11 @@ def _problems(
     }
     for service_id, published in after.items():
         for port in published.ports if before.get(service_id) == published else ():
-            found = {
+            probes_by_node = {
                 response.node_id: probes.get((response.node_id, service_id, *_protocol_and_port(port)))
                 for response in reported
             }
-            current = [probe for probe in found.values() if probe is not None and probe.port == port]
+            current = [probe for probe in probes_by_node.values() if probe is not None and probe.port == port]
             if any(probe.refused_by_tasks for probe in current):
                 # Nodes without a task report every UDP port as answered.
                 some = port.protocol == pb.PORT_PROTOCOL_TCP and any(probe.answered for probe in current)
@@ -80,8 +80,10 @@ def _problems(
             for reason in dict.fromkeys(filter(None, (probe.ipv6_masqueraded for probe in current))):
                 yield _Problem(_masqueraded, published.name, reason), port
             for response in reported:
-                reason = _failure_reason(port, found[response.node_id])
-                if reason and not (found[response.node_id] is None and response.report.ports_left_out):
+                reason = _failure_reason(port, probes_by_node[response.node_id])
+                if reason and not (
+                    probes_by_node[response.node_id] is None and response.report.ports_left_out
+                ):
                     yield _Problem(_unpublished, published.name, reason, response.node_id), port
     unchanged = {
         service_id: set(map(_protocol_and_port, published.ports))
@@ -103,10 +105,10 @@ def _problems(
                 yield _Problem(_unpublished, name, probe.error, response.node_id), probe.port
 
 
-def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[pb.NetworkFinding]:
+def without_secondary_findings(findings: Iterable[pb.NetworkFinding]) -> Iterator[pb.NetworkFinding]:
     """Replaces findings that broken paths between nodes explain by a single note."""
     nodes: list[str] = []
-    for finding in found:
+    for finding in findings:
         if finding.kind == UNPUBLISHED and any(words in finding.text for words in _LOST):
             nodes.append(finding.node_id)
         else:

@@ -196,12 +196,12 @@ def _dropped(
 
 
 def _dropped_packets_finding(protocol: UnderlayProtocol, node_id: str, where: str) -> pb.NetworkFinding:
-    advice = f"allow {protocol.to_allow} in both directions in the firewalls of and between these hosts"
+    remedy = f"allow {protocol.to_allow} in both directions in the firewalls of and between these hosts"
     return pb.NetworkFinding(
         kind=protocol.kind,
         node_id=node_id,
         text=f"{protocol.name} is dropped {where}: they reach each other, their containers do not",
-        advice=f"{advice}. {protocol.hint}" if protocol.hint else advice,
+        advice=f"{remedy}. {protocol.hint}" if protocol.hint else remedy,
     )
 
 
@@ -261,16 +261,19 @@ def _unresponsive(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb
         target = facts.residents[address]
         where = f"{target.name} ({address.ip}) on {facts.hostname(target.node_id)}"
         errors = first_few(sorted({probe.error for _, probe in failed if probe.error}))
-        why = f" ({errors})" if errors else ""
+        error_note = f" ({errors})" if errors else ""
         if address in unresponsive:
             probing_nodes = first_few(sorted({facts.hostname(node_id) for node_id, _ in failed}))
-            node_id, text = target.node_id, f"{where} does not answer at all; tried from {probing_nodes}{why}"
+            node_id, text = (
+                target.node_id,
+                f"{where} does not answer at all; tried from {probing_nodes}{error_note}",
+            )
         else:
             senders = ((node_id, NetworkIP(address.network_id, p.from_address)) for node_id, p in failed)
             sources = {f"{facts.residents[ip].name} on {facts.hostname(n)}" for n, ip in senders}
             node_id, text = (
                 failed[0][0],
-                f"{first_few(sorted(sources))} does not reach {where}; others do{why}",
+                f"{first_few(sorted(sources))} does not reach {where}; others do{error_note}",
             )
         yield pb.NetworkFinding(
             kind="no-answer",
@@ -332,39 +335,39 @@ def _too_large(
             best = max(cut, key=lambda probe: probe.bytes_answered)
             blamed[_narrower(reported, pair)].append((pair, best))
     for node_id, cases in sorted(blamed.items()):
-        known = [case for case in cases if case[1].bytes_answered >= MTU_MIN]
-        pair, probe = min(known or cases, key=lambda case: case[1].bytes_answered)
+        answered_cases = [case for case in cases if case[1].bytes_answered >= MTU_MIN]
+        pair, probe = min(answered_cases or cases, key=lambda case: case[1].bytes_answered)
         needed = probe.bytes_tried + protocol.overhead_bytes
         if node_id:
             others = sorted({o for p, _ in cases for o in p if o != node_id} or {node_id}, key=facts.hostname)
             peers = first_few([_node_label(facts, other) for other in others])
             where = f"between {_node_label(facts, node_id)} and {peers}"
             mtu = reported[node_id].underlay_mtu
-            advice = f"its interface has MTU {mtu}, but needs {needed}"
+            remedy = f"its interface has MTU {mtu}, but needs {needed}"
         else:
             where = " and ".join(
                 f"{_node_label(facts, one)}, {_node_label(facts, other)}" for (one, other), _ in cases[:1]
             )
             where = f"between {where}" + (f" and {len(cases) - 1} more pairs" if len(cases) > 1 else "")
-            advice = f"a link on the way has an MTU below {needed}"
+            remedy = f"a link on the way has an MTU below {needed}"
         option = f"{networks.MTU_OPTION}={probe.bytes_answered + protocol.overhead_bytes}"
         yield pb.NetworkFinding(
             kind="mtu",
             node_id=node_id or pair[0],
             text=f"packets of {probe.bytes_tried} bytes are lost {where}, those of "
             f"{probe.bytes_answered} bytes pass: the path's MTU is too small",
-            advice=advice + (f"; or make networks with --opt {option}" if known else ""),
+            advice=remedy + (f"; or make networks with --opt {option}" if answered_cases else ""),
         )
 
 
 def _narrower(reported: dict[str, pb.NetworkReport], pair: _Pair) -> str:
     """The node whose own interface has the smaller MTU; "" if they are equal."""
-    known = {
+    mtu_by_node = {
         node: reported[node].underlay_mtu for node in pair if node in reported and reported[node].underlay_mtu
     }
-    if len(set(known.values())) < 2:
+    if len(set(mtu_by_node.values())) < 2:
         return ""
-    return min(known, key=lambda node: known[node])
+    return min(mtu_by_node, key=lambda node: mtu_by_node[node])
 
 
 def _node_label(facts: NetworkState, node_id: str) -> str:

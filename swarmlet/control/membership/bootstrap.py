@@ -119,16 +119,16 @@ def single_manager_transaction(
         if changed != node:
             draft.update(changed)
     if is_restore:
-        own = new_node(
+        own_node = new_node(
             node_id,
             pb.NODE_ROLE_MANAGER,
             availability=pb.NODE_AVAILABILITY_ACTIVE,
             hostname=hostname,
             address=address,
         )
-        _make_leader(own, address)
-        _take_labels(own, view.nodes.find("hostname", hostname))
-        draft.create(own)
+        _make_leader(own_node, address)
+        _take_labels(own_node, view.nodes.find("hostname", hostname))
+        draft.create(own_node)
     for claim in view.volume_claims.find("moving", True):
         # The move may have finished since. Repeating it would replace the target's newer data.
         with draft.edit(claim) as failed:
@@ -153,10 +153,10 @@ def inherit_labels(transaction: Transaction, node: pb.Node) -> None:
         _take_labels(node, [old for old in namesakes if old.status.is_from_backup])
 
 
-def _take_labels(node: pb.Node, former: Sequence[pb.Node]) -> None:
-    """Copies the labels of the newest of the `former` nodes to `node`."""
-    if former:
-        node.spec.labels.update(max(former, key=lambda old: old.created_at.ToNanoseconds()).spec.labels)
+def _take_labels(node: pb.Node, former_nodes: Sequence[pb.Node]) -> None:
+    """Copies the labels of the newest of the `former_nodes` nodes to `node`."""
+    if former_nodes:
+        node.spec.labels.update(max(former_nodes, key=lambda old: old.created_at.ToNanoseconds()).spec.labels)
 
 
 def _make_leader(node: pb.Node, address: str) -> None:

@@ -184,10 +184,10 @@ class CertificateAuthority:
             if role == pb.NODE_ROLE_MANAGER and approved != role:
                 raise PermissionDenied(f"node {node.id} is a manager, and needs the managers' join token")
             return
-        left = grace_left(node)
-        if left is None and reported is not None:
+        remaining_grace = grace_left(node)
+        if remaining_grace is None and reported is not None:
             raise Unavailable("the leader has not yet recorded that the certificate has expired")
-        if not left:
+        if not remaining_grace:
             raise PermissionDenied(
                 f"node {node.id} was away for too long while the swarm ran. To bring it back as it was, run "
                 '"swarmlet swarm join" with a join token on it, or "swarmlet node add USER@HOST"'

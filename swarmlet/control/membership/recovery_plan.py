@@ -36,10 +36,10 @@ def recovery_transaction(
 ) -> pb.Transaction:
     """Returns the transaction that adapts a restored state to new hosts. It removes all former nodes."""
     tx = Transaction(view, lambda: new_id(rng))
-    given = request.recovery
+    requested_recovery = request.recovery
     recovery = pb.Recovery(
         backup_time=request.header.time,
-        hosts=assign_hosts(list(view.nodes), given.hostnames),
+        hosts=assign_hosts(list(view.nodes), requested_recovery.hostnames),
         holds_tasks=True,
     )
     recovery.notes.extend(_lost_labels(recovery, view))
@@ -68,12 +68,12 @@ def recovery_transaction(
     with tx.edit(require_cluster(view)) as cluster:
         _rewrite_constraints(cluster.spec.router.constraints, recovery, view)
         cluster.recovery.CopyFrom(recovery)
-        cluster.spec.backup.repository = given.repository
-        cluster.spec.backup.image = given.image or cluster.spec.backup.image
+        cluster.spec.backup.repository = requested_recovery.repository
+        cluster.spec.backup.image = requested_recovery.image or cluster.spec.backup.image
     secret = view.secrets.by_name(cluster.spec.backup.secret)
-    if secret is not None and secret.spec.data != given.credentials:
+    if secret is not None and secret.spec.data != requested_recovery.credentials:
         with tx.edit(secret) as changed_secret:
-            changed_secret.spec.data = given.credentials
+            changed_secret.spec.data = requested_recovery.credentials
     transaction = pb.Transaction(operation_id=new_id(rng), changes=tx.changes)
     transaction.time.FromDatetime(now)
     return transaction
@@ -98,11 +98,11 @@ def assign_hosts(nodes: Sequence[pb.Node], hostnames: Sequence[str]) -> list[pb.
         return is_down, node.spec.role != pb.NODE_ROLE_MANAGER, node.description.hostname
 
     nodes = sorted(nodes, key=precedence)
-    former = dict.fromkeys(node.description.hostname for node in nodes)
-    successors = {name: name for name in hostnames if name in former}
-    free = [name for name in hostnames if name not in former]
+    former_names = dict.fromkeys(node.description.hostname for node in nodes)
+    successors = {name: name for name in hostnames if name in former_names}
+    free = [name for name in hostnames if name not in former_names]
     in_turn = cycle(hostnames)
-    for name in former:
+    for name in former_names:
         if name not in successors:
             successors[name] = free.pop(0) if free else next(in_turn)
     hosts = [
@@ -117,17 +117,17 @@ def assign_hosts(nodes: Sequence[pb.Node], hostnames: Sequence[str]) -> list[pb.
     return hosts
 
 
-def _host(hostname: str, former: Sequence[pb.Node]) -> pb.RecoveryHost:
-    """Returns the host that replaces the `former` nodes, which are in the order of precedence."""
+def _host(hostname: str, former_nodes: Sequence[pb.Node]) -> pb.RecoveryHost:
+    """Returns the host that replaces the `former_nodes` nodes, which are in the order of precedence."""
     host = pb.RecoveryHost(
-        hostname=hostname, replaces={node.id: node.description.hostname for node in former}
+        hostname=hostname, replaces={node.id: node.description.hostname for node in former_nodes}
     )
     spec = host.spec
-    for node in reversed(former):
+    for node in reversed(former_nodes):
         spec.labels.update(node.spec.labels)
-    is_manager = any(node.spec.role == pb.NODE_ROLE_MANAGER for node in former)
+    is_manager = any(node.spec.role == pb.NODE_ROLE_MANAGER for node in former_nodes)
     spec.role = pb.NODE_ROLE_MANAGER if is_manager else pb.NODE_ROLE_WORKER
-    availabilities = {node.spec.availability for node in former}
+    availabilities = {node.spec.availability for node in former_nodes}
     spec.availability = availabilities.pop() if len(availabilities) == 1 else pb.NODE_AVAILABILITY_ACTIVE
     return host
 
@@ -208,18 +208,18 @@ def _keep_slots(tx: Transaction, service: pb.Service, now: datetime) -> None:
     replicas = {task.slot: task for task in tasks if is_desired(task) and not task.one_off}
     if max(replicas, default=0) == len(replicas) or not any(map(has_mounts, replicas.values())):
         return
-    for former in replicas.values():
+    for former_task in replicas.values():
         task = pb.Task(
             id=tx.new_id(),
-            name=former.name,
+            name=former_task.name,
             service_id=service.id,
             service_name=service.spec.name,
             service_labels=service.spec.labels,
-            slot=former.slot,
-            sequence=former.sequence,
-            spec=former.spec,
-            spec_version=former.spec_version,
-            endpoint=pb.Endpoint(spec=former.endpoint.spec),
+            slot=former_task.slot,
+            sequence=former_task.sequence,
+            spec=former_task.spec,
+            spec_version=former_task.spec_version,
+            endpoint=pb.Endpoint(spec=former_task.endpoint.spec),
             # The orchestrator starts it, once the services that it depends on are up.
             desired_state=pb.TASK_STATE_READY,
             status=pb.TaskStatus(state=pb.TASK_STATE_NEW, message="created"),
@@ -239,13 +239,16 @@ def _rewrite_constraints(expressions: MutableSequence[str], recovery: pb.Recover
             key, value = "node.id", renamed[0].id
         for host in recovery.hosts:
             hostnames = {name.casefold() for name in host.replaces.values()}
-            former = {"node.id": set(host.replaces), "node.hostname": hostnames - {host.hostname.casefold()}}
+            former_values = {
+                "node.id": set(host.replaces),
+                "node.hostname": hostnames - {host.hostname.casefold()},
+            }
             is_excluded = not constraint.is_equality and (key, value) == (
                 "node.hostname",
                 host.hostname.casefold(),
             )
             # A host that replaces several nodes is not excluded for one of them.
-            if value in former.get(key, ()) and (constraint.is_equality or len(hostnames) == 1):
+            if value in former_values.get(key, ()) and (constraint.is_equality or len(hostnames) == 1):
                 rewritten = f"node.hostname{'==' if constraint.is_equality else '!='}{host.hostname}"
                 changes.append(f'the constraint "{expressions[index]}" is now "{rewritten}"')
                 expressions[index] = rewritten

@@ -197,8 +197,8 @@ class ImageTransfers:
         if not node_ids:
             raise FailedPrecondition(f"no node that is up has an engine for {request.platform}")
         del node_ids[2 * RECEIVERS_MAX :]
-        found = zip(node_ids, await asyncio.gather(*map(inspect, node_ids)), strict=True)
-        if usable := {node_id: facts for node_id, facts in found if facts is not None}:
+        inspections = zip(node_ids, await asyncio.gather(*map(inspect, node_ids)), strict=True)
+        if usable := {node_id: facts for node_id, facts in inspections if facts is not None}:
             return usable
         raise _failure(errors)
 
@@ -314,10 +314,10 @@ class ImageTransfers:
         """Creates the image's object in the store, or updates the time of its last push."""
         image = pb.PushedImage(id=id_from("image", spec.name), spec=spec)
         image.pushed_at.FromDatetime(self._now())
-        if (known := tx.get(pb.PushedImage, image.id)) is None:
+        if (stored_image := tx.get(pb.PushedImage, image.id)) is None:
             tx.create(image)
             return
-        with tx.edit(known) as changed:
+        with tx.edit(stored_image) as changed:
             changed.pushed_at.CopyFrom(image.pushed_at)
 
 
@@ -353,11 +353,11 @@ def _next_targets(
 ) -> list[str]:
     """The nodes that get the missing copies. Raises FailedPrecondition if too few are left to try."""
     node_ids = [node.id for node in candidates_for(view, request.spec.name, request.platform)]
-    wanted = max(1, min(COPIES, len(node_ids)))
-    missing = wanted - len(holders.intersection(node_ids))
+    copy_count = max(1, min(COPIES, len(node_ids)))
+    missing = copy_count - len(holders.intersection(node_ids))
     untried = [node_id for node_id in node_ids if node_id not in holders and node_id not in errors]
     if missing > len(untried):
-        raise _failure(errors, f"it must be on {wanted} nodes, but is on {wanted - missing}: ")
+        raise _failure(errors, f"it must be on {copy_count} nodes, but is on {copy_count - missing}: ")
     return untried[: max(0, missing)]
 
 

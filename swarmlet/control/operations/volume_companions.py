@@ -131,11 +131,11 @@ def _describe_missing(
         key = VolumeKey(claim.spec.name, claim.spec.replica)
         if key in moving:
             continue
-        advice = way_off_node(view, claim.spec, claim.spec.node_id, hostname)
-        advice = f"{staying[key]}; then {advice}" if key in staying else advice
+        remedy = way_off_node(view, claim.spec, claim.spec.node_id, hostname)
+        remedy = f"{staying[key]}; then {remedy}" if key in staying else remedy
         yield (
             f"service {task.service_name} will have nowhere to run until its {describe_claimed(key.name)} "
-            f"is on {hostname} too: {advice}"
+            f"is on {hostname} too: {remedy}"
         )
     for key in claimable_keys(view, task):
         if key in staying and claim_of(view, key) is None:

@@ -249,10 +249,10 @@ def starting_services(view: Tables, users: Sequence[pb.Task], node_id: str) -> t
     for task in users:
         for claim in awaited_claims(view, task, node_id):
             waiting.add(task.service_id)
-            advice = way_off_node(view, claim.spec, claim.spec.node_id, view.hostname(node_id))
+            remedy = way_off_node(view, claim.spec, claim.spec.node_id, view.hostname(node_id))
             warnings[claim.id, task.service_id] = (
                 f"service {task.service_name} starts again only when its {describe_claimed(claim.spec.name)} "
-                f"is there too: {advice}"
+                f"is there too: {remedy}"
             )
     return sorted({task.service_id for task in users} - waiting), sorted(warnings.values())
 

@@ -40,7 +40,7 @@ class AccessTokens(ControlBase):
 
         def create(transaction: Transaction) -> None:
             with transaction.edit(require_cluster(transaction.view)) as changed:
-                if any(token.name == known.name for known in changed.access_tokens):
+                if any(token.name == other_token.name for other_token in changed.access_tokens):
                     raise AlreadyExists(f"there is an access token {token.name} already")
                 if len(changed.access_tokens) >= TOKENS_MAX:
                     raise InvalidArgument(

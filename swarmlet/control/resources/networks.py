@@ -32,14 +32,14 @@ NETWORKS_PER_SERVICE_MAX = 64
 
 class Networks(ControlBase):
     async def list_networks(self, request: pb.ListNetworksRequest) -> pb.ListNetworksResponse:
-        found = await filters.matching_networks(list(self.store.view.networks), request.filters)
+        matches = await filters.matching_networks(list(self.store.view.networks), request.filters)
         response = pb.ListNetworksResponse()
-        await self._add_all(response.networks, found)
+        await self._add_all(response.networks, matches)
         return response
 
     async def get_network(self, request: pb.GetNetworkRequest) -> pb.GetNetworkResponse:
-        found = find_named(self.store.view.networks, request.reference)
-        return pb.GetNetworkResponse(network=self._shown(found))
+        network = find_named(self.store.view.networks, request.reference)
+        return pb.GetNetworkResponse(network=self._shown(network))
 
     async def create_network(self, request: pb.CreateNetworkRequest) -> pb.CreateNetworkResponse:
         operation_id = self._operation_id(request.operation_id)
@@ -100,16 +100,16 @@ def resolve_networks(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec 
     """
     if len(spec.task_template.networks) > NETWORKS_PER_SERVICE_MAX:
         raise InvalidArgument(f"a service can be on at most {NETWORKS_PER_SERVICE_MAX} networks")
-    seen: set[str] = set()
+    network_ids: set[str] = set()
     for attachment in spec.task_template.networks:
         network = find_named(view.networks, attachment.target)
         if network.spec.ingress:
             raise InvalidArgument(
                 f'Service cannot be explicitly attached to the ingress network "{network.spec.name}"'
             )
-        if network.id in seen:
+        if network.id in network_ids:
             raise InvalidArgument(f"service is already attached to network {network.spec.name}")
-        seen.add(network.id)
+        network_ids.add(network.id)
         attachment.target = network.id
     cluster = view.cluster()
     if cluster is None or not cluster.ingress_removed or not networks.needs_ingress(spec.endpoint_spec):

@@ -45,8 +45,8 @@ class Nodes(ControlBase):
         return response
 
     async def get_node(self, request: pb.GetNodeRequest) -> pb.GetNodeResponse:
-        found = self._find_node(self.store.view, request.reference, skips_former=request.skips_former)
-        return pb.GetNodeResponse(node=self._shown(found))
+        node = self._find_node(self.store.view, request.reference, skips_former=request.skips_former)
+        return pb.GetNodeResponse(node=self._shown(node))
 
     async def update_node(self, request: pb.UpdateNodeRequest) -> pb.UpdateNodeResponse:
         if request.spec.role not in pb.NodeRole.values():
@@ -143,10 +143,11 @@ class Nodes(ControlBase):
 
 def _check_version(view: Tables, node: pb.Node) -> None:
     """Raises FailedPrecondition if the node's version is too old for the cluster's state."""
-    known = node.description.feature_level
+    node_level = node.description.feature_level
     # Before its first session nothing is known of a node.
-    if node.description.HasField("engine") and known < view.feature_level:
+    if node.description.HasField("engine") and node_level < view.feature_level:
         raise FailedPrecondition(
             f"node {node.id} cannot be a manager: the state of the swarm has feature level "
-            f"{view.feature_level}, and its version of Swarmlet supports none above {known}; upgrade it first"
+            f"{view.feature_level}, and its version of Swarmlet supports none above {node_level}; "
+            "upgrade it first"
         )

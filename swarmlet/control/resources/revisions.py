@@ -66,7 +66,9 @@ def stored_login(view: Tables, service: pb.Service, image: str) -> bytes:
         yield from (revision.spec.task_template for revision in view.history.revisions_of(service.id)[::-1])
 
     containers = (template.container_spec for template in templates())
-    return next((known.pull_auth for known in containers if have_same_registry(known.image, image)), b"")
+    return next(
+        (container.pull_auth for container in containers if have_same_registry(container.image, image)), b""
+    )
 
 
 def new_revisions(
@@ -180,8 +182,8 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
     revision = next((candidate for candidate in revisions if candidate.number == number), None)
     name, first, last = service.spec.name, revisions[0].number, revisions[-1].number
     if revision is None:
-        known = f"{first} to {last}" if first < last else f"only {last}"
-        raise NotFound(f"service {name} has no revision {number}: its history has {known}")
+        revision_range = f"{first} to {last}" if first < last else f"only {last}"
+        raise NotFound(f"service {name} has no revision {number}: its history has {revision_range}")
     if obstacle := _missing_reference(view, revision):
         raise FailedPrecondition(
             f"service {name} cannot go back to revision {number}: {obstacle}. "

@@ -58,11 +58,11 @@ class Payloads(ControlBase):
         return response
 
     async def _add_wanted(
-        self, table: Table[P], conditions: Iterable[pb.Filter], shown: RepeatedCompositeFieldContainer[P]
+        self, table: Table[P], conditions: Iterable[pb.Filter], copies: RepeatedCompositeFieldContainer[P]
     ) -> None:
-        """Appends to `shown` the current secrets or configs that match the filters, without their data."""
+        """Appends to `copies` the current secrets or configs that match the filters, without their data."""
         desired = filters.read_filters(conditions, _FILTERS)
-        found = [
+        matches = [
             value
             for value in table
             if not value.replaced_by
@@ -70,28 +70,28 @@ class Payloads(ControlBase):
             and filters.has_prefix(value.spec.name, desired.get("name", ()))
             and filters.has_labels(value.spec.labels, desired.get("label", ()))
         ]
-        async for value in cooperatively(found):
+        async for value in cooperatively(matches):
             # One at a time: all data together may be more than the memory holds.
-            copy = shown.add()
+            copy = copies.add()
             copy.CopyFrom(value)
             copy.spec.ClearField("data")
             self._prepare(copy)
 
     async def get_config(self, request: pb.GetConfigRequest) -> pb.GetConfigResponse:
-        found = self._find_payload(self.store.view.configs, request.reference)
-        return pb.GetConfigResponse(config=self._shown(found))
+        payload = self._find_payload(self.store.view.configs, request.reference)
+        return pb.GetConfigResponse(config=self._shown(payload))
 
     async def get_secret(self, request: pb.GetSecretRequest) -> pb.GetSecretResponse:
-        found = self._find_payload(self.store.view.secrets, request.reference)
-        has_same_data = hmac.compare_digest(found.spec.data, request.data)
-        return pb.GetSecretResponse(secret=self._shown(found), has_same_data=has_same_data)
+        payload = self._find_payload(self.store.view.secrets, request.reference)
+        has_same_data = hmac.compare_digest(payload.spec.data, request.data)
+        return pb.GetSecretResponse(secret=self._shown(payload), has_same_data=has_same_data)
 
     def _find_payload(self, table: Table[P], reference: str) -> P:
         """Finds a secret or config. A removed one is found only if a service was rolled back to it."""
-        found = find_named(table, reference)
-        if is_removed(found) and not self.store.view.services.count(table.kind, found.id):
+        payload = find_named(table, reference)
+        if is_removed(payload) and not self.store.view.services.count(table.kind, payload.id):
             raise NotFound(f"{table.kind} {reference} not found")
-        return found
+        return payload
 
     async def create_config(self, request: pb.CreateConfigRequest) -> pb.CreateConfigResponse:
         config = pb.Config(spec=request.spec)
@@ -137,8 +137,8 @@ class Payloads(ControlBase):
         new_id = id_from(table.kind, operation_id)
 
         def update(transaction: Transaction) -> None:
-            found = self._find_payload(table, reference)
-            _change(transaction, table, found, request, self.checks, now=self.now(), new_id=new_id)
+            payload = self._find_payload(table, reference)
+            _change(transaction, table, payload, request, self.checks, now=self.now(), new_id=new_id)
 
         index = await self._commit(operation_id, update)
         return table.get(new_id) or find_named(table, reference), index
@@ -159,12 +159,12 @@ class Payloads(ControlBase):
         """
 
         def remove(transaction: Transaction) -> None:
-            found = self._find_payload(table, reference)
-            name = found.spec.name
+            payload = self._find_payload(table, reference)
+            name = payload.spec.name
             if table.kind == "secret":
                 for check in self.checks.secret_change:
                     check(transaction.view, name, None)
-            versions = [found] if is_removed(found) else table.find("name", name)
+            versions = [payload] if is_removed(payload) else table.find("name", name)
             version_ids = {version.id for version in versions}
             users = [service.spec.name for service in _users(transaction.view, table.kind, version_ids)]
             if table.kind == "secret":
@@ -190,7 +190,7 @@ class Payloads(ControlBase):
 def _change(
     transaction: Transaction,
     table: Table[P],
-    found: P,
+    payload: P,
     request: pb.UpdateConfigRequest | pb.UpdateSecretRequest,
     checks: AdmissionChecks,
     *,
@@ -206,42 +206,42 @@ def _change(
     one, FailedPrecondition when a stack would undo a change made outside it or replace another stack's data,
     or a service may not be updated, and InvalidArgument.
     """
-    if found.version.index != request.version or found.replaced_by:
+    if payload.version.index != request.version or payload.replaced_by:
         raise Conflict("update out of sequence")
-    latest = deepcopy(found)
+    latest = deepcopy(payload)
     _apply_request(latest.spec, request.spec)
     validate_content(latest.spec)
     if table.kind == "secret":
         for check in checks.secret_change:
             check(transaction.view, latest.spec.name, latest.spec.data)
-    has_new_data = latest.spec.data != found.spec.data
+    has_new_data = latest.spec.data != payload.spec.data
     if request.from_stack:
         stack = request.spec.labels.get(STACK_LABEL, "")
-        if owner := other_owner(found.spec, stack, transaction.view.services):
-            if _content(latest) != _content(found):
-                raise FailedPrecondition(other_data_refusal(table.kind, found.spec.name, owner))
+        if owner := other_owner(payload.spec, stack, transaction.view.services):
+            if _content(latest) != _content(payload):
+                raise FailedPrecondition(other_data_refusal(table.kind, payload.spec.name, owner))
             return
-        if has_new_data and found.changed_outside_stack and not request.force:
-            raise FailedPrecondition(outside_stack(table.kind, found.spec.name, "changed"))
+        if has_new_data and payload.changed_outside_stack and not request.force:
+            raise FailedPrecondition(outside_stack(table.kind, payload.spec.name, "changed"))
         latest.changed_outside_stack = False
-    elif has_new_data and STACK_LABEL in found.spec.labels:
+    elif has_new_data and STACK_LABEL in payload.spec.labels:
         latest.changed_outside_stack = True
-    if _content(latest) != _content(found):
+    if _content(latest) != _content(payload):
         # The old and new versions are written together, and each may be nearly as large as a transaction.
         transaction.bytes_max = 2 * TRANSACTION_BYTES_MAX
-        with transaction.edit(found) as replaced:
+        with transaction.edit(payload) as replaced:
             replaced.replaced_by = latest.id = new_id
         latest.ClearField("version")
         transaction.create(latest)
-    elif latest != found:
+    elif latest != payload:
         transaction.update(latest)
     if latest.id == new_id or request.spec.data:
         # A service may have been rolled back to a removed namesake.
-        versions = (*table.find("name", found.spec.name), *table.find("replaced", True))
+        versions = (*table.find("name", payload.spec.name), *table.find("replaced", True))
         earlier = {
             version.id
             for version in versions
-            if version.spec.name == found.spec.name and _content(version) != _content(latest)
+            if version.spec.name == payload.spec.name and _content(version) != _content(latest)
         }
         for service in _users(transaction.view, table.kind, earlier):
             for reference in service.spec.task_template.container_spec.secrets:

@@ -62,14 +62,14 @@ class Services(ControlBase):
         statuses = [service_status(view, service) for service in services] if request.status else []
         response = pb.ListServicesResponse()
         await self._add_all(response.services, services)
-        for shown, status in zip(response.services, statuses, strict=False):
-            shown.service_status.CopyFrom(status)
+        for service_copy, status in zip(response.services, statuses, strict=False):
+            service_copy.service_status.CopyFrom(status)
         return response
 
     async def get_service(self, request: pb.GetServiceRequest) -> pb.GetServiceResponse:
-        shown = self._shown(find_named(self.store.view.services, request.reference))
-        add_follow_status(self.store.view, shown)
-        return pb.GetServiceResponse(service=shown)
+        service_copy = self._shown(find_named(self.store.view.services, request.reference))
+        add_follow_status(self.store.view, service_copy)
+        return pb.GetServiceResponse(service=service_copy)
 
     async def create_service(self, request: pb.CreateServiceRequest) -> pb.CreateServiceResponse:
         operation_id = self._operation_id(request.operation_id)

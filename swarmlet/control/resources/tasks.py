@@ -16,26 +16,26 @@ _FILTERS = frozenset({"id", "name", "label", "service", "node", "desired-state",
 class Tasks(ControlBase):
     async def list_tasks(self, request: pb.ListTasksRequest) -> pb.ListTasksResponse:
         view = self.store.view
-        wanted = filters.read_filters(request.filters, _FILTERS)
-        desired = filters.read_words(wanted, "desired-state", by_word(pb.TaskState))
-        runtimes = wanted.get("runtime", ())
+        conditions = filters.read_filters(request.filters, _FILTERS)
+        desired = filters.read_words(conditions, "desired-state", by_word(pb.TaskState))
+        runtimes = conditions.get("runtime", ())
         tasks = [
             task
-            for task in self._candidates(view, wanted)
-            if filters.has_prefix(task.id, wanted.get("id", ()))
-            and filters.has_prefix(container_name(task), wanted.get("name", ()))
-            and filters.has_labels(task.service_labels, wanted.get("label", ()))
+            for task in self._candidates(view, conditions)
+            if filters.has_prefix(task.id, conditions.get("id", ()))
+            and filters.has_prefix(container_name(task), conditions.get("name", ()))
+            and filters.has_labels(task.service_labels, conditions.get("label", ()))
             and (not desired or task.desired_state in desired)
             and (not runtimes or (task.spec.runtime or "container") in runtimes)
-            and ("_up-to-date" not in wanted or _is_up_to_date(view, task))
+            and ("_up-to-date" not in conditions or _is_up_to_date(view, task))
         ]
         response = pb.ListTasksResponse()
         await self._add_all(response.tasks, tasks)
         return response
 
     async def get_task(self, request: pb.GetTaskRequest) -> pb.GetTaskResponse:
-        found = find_task(self.store.view, request.reference)
-        return pb.GetTaskResponse(task=self._shown(found))
+        task = find_task(self.store.view, request.reference)
+        return pb.GetTaskResponse(task=self._shown(task))
 
     def _candidates(self, view: Tables, desired: filters.Wanted) -> list[pb.Task]:
         """Returns the tasks that match any "service" and "node" filters, found by index."""
@@ -43,8 +43,8 @@ class Tasks(ControlBase):
         services = {find_named(view.services, reference).id: None for reference in desired.get("service", ())}
         nodes = {find_node(view, reference, own_id=own_id).id: None for reference in desired.get("node", ())}
         if services:
-            found = [task for service_id in services for task in view.tasks_of(service_id)]
-            return [task for task in found if not nodes or task.node_id in nodes]
+            service_tasks = [task for service_id in services for task in view.tasks_of(service_id)]
+            return [task for task in service_tasks if not nodes or task.node_id in nodes]
         if nodes:
             return [task for node_id in nodes for task in view.tasks.find("node", node_id)]
         return list(view.tasks)

@@ -60,11 +60,11 @@ def sharing_warnings(
 
 def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
     """Returns a warning if the service begins to write to local volumes that its tasks may leave behind."""
-    placement, known = spec.task_template.placement, _mounted(before)
+    placement, mounted_names = spec.task_template.placement, _mounted(before)
     names = [
         name
         for name in written_volumes(spec.task_template)
-        if name not in known and not claim_of(view, VolumeKey(name))
+        if name not in mounted_names and not claim_of(view, VolumeKey(name))
     ]
     is_decided = placement.HasField("pin_volumes") or placement.sticky_volumes or is_pinned(view, placement)
     if not names or is_decided or not _changes_nodes(spec) or not _may_use_different_nodes(view, [placement]):

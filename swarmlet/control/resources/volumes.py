@@ -164,14 +164,19 @@ def _claim_warnings(view: Tables, key: VolumeKey, node: pb.Node, elsewhere: Sequ
         f"the tasks of {name} that use another node's copy are replaced now"
         for name in sorted({task.service_name for task in elsewhere})
     ]
-    former = claim_of(view, key)
-    if former is None and elsewhere:
+    former_claim = claim_of(view, key)
+    if former_claim is None and elsewhere:
         hostnames = ", ".join(sorted({view.hostname(task.node_id) for task in elsewhere}))
         warnings.append(f"what they have written stays on {hostnames}, and is not merged into this copy")
-    if former is None or not former.has_data or former.spec.node_id == node.id or is_path(key.name):
+    if (
+        former_claim is None
+        or not former_claim.has_data
+        or former_claim.spec.node_id == node.id
+        or is_path(key.name)
+    ):
         return warnings
-    hostname = former.spec.hostname
-    if view.nodes.get(former.spec.node_id) is not None:
+    hostname = former_claim.spec.hostname
+    if view.nodes.get(former_claim.spec.node_id) is not None:
         undo_command = f"swarmlet volume claim --force {volume_argument(key)} {hostname}"
         warnings.append(f'the copy on {hostname} is kept, and "{undo_command}" returns to it')
     if saved := sorted(service.spec.name for service in view.services if key.name in saved_volumes(service)):
@@ -188,14 +193,14 @@ def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:
     others = [copy for copy in copies_of(view, name) if copy.exists and not copy.HasField("claim")]
     if not others:
         return f"{stays}; its next task may start on another node, without that data"
-    shown = ", ".join(
+    copies_text = ", ".join(
         f"{copy.hostname} ({describe_mark(copy.superseded)})"
         if copy.HasField("superseded")
         else copy.hostname
         for copy in others[:_NAMES_MAX]
     )
     return (
-        f"{stays}. Another copy is on {shown}, so its pinned tasks wait until you choose a node with "
+        f"{stays}. Another copy is on {copies_text}, so its pinned tasks wait until you choose a node with "
         f'"swarmlet volume claim --force {volume_argument(claim.spec)} NODE"; on a node without a copy they '
         "start without data"
     )

@@ -116,19 +116,19 @@ async def call_as_hook(
     """
     # Read this manager's own state, so that guessed URLs cost the leader nothing.
     request = pb.ListWebhooksRequest(digest=digest)
-    known = (await control_for(CallOptions(may_be_stale=True)).list_webhooks(request)).webhooks
-    if not known or not digest:
+    webhooks = (await control_for(CallOptions(may_be_stale=True)).list_webhooks(request)).webhooks
+    if not webhooks or not digest:
         raise NotFound("no such hook")
     if is_push:
-        options = CallOptions(author=pb.Author(kind=HOOK, name=known[0].id))
+        options = CallOptions(author=pb.Author(kind=HOOK, name=webhooks[0].id))
         await control_for(options).call_webhook(pb.CallWebhookRequest(digest=digest))
 
 
 @contextmanager
 def editing_tag(transaction: Transaction, name: str) -> Iterator[pb.FollowedTag]:
     """Yields the record of a followed image tag for editing, and creates the record if it is missing."""
-    if (known := transaction.view.followed_tags.by_name(name)) is not None:
-        with transaction.edit(known) as tag:
+    if (stored_tag := transaction.view.followed_tags.by_name(name)) is not None:
+        with transaction.edit(stored_tag) as tag:
             yield tag
     else:
         tag = pb.FollowedTag(id=id_from("tag", name), spec=pb.FollowedTagSpec(name=name))

@@ -54,20 +54,22 @@ class CommandRecords(ControlBase):
             work = pb.Work(id=response.id, spec=spec, author=current_author(), started_at=request.started_at)
             work.expires_at.seconds = int(self.now().timestamp()) + LEASE_SECONDS
             response.ClearField("overtaken")
-            if (former := view.work.by_name(spec.name)) is None:
+            if (former_record := view.work.by_name(spec.name)) is None:
                 _make_room(transaction)
             else:
                 # Clocks only decide between commands that have overlapped.
-                is_later = former.started_at.ToNanoseconds() > request.started_at.ToNanoseconds()
-                if former.id != request.seen_id and is_later:
-                    raise _superseded(describe_work(former))
-                transaction.delete(pb.Work, former.id)
-                if left := unfinished(former):
-                    response.overtaken.CopyFrom(left[0])
-                    work.displaced.CopyFrom(min(left, key=lambda record: record.spec.is_partial))
+                is_later = former_record.started_at.ToNanoseconds() > request.started_at.ToNanoseconds()
+                if former_record.id != request.seen_id and is_later:
+                    raise _superseded(describe_work(former_record))
+                transaction.delete(pb.Work, former_record.id)
+                if unfinished_records := unfinished(former_record):
+                    response.overtaken.CopyFrom(unfinished_records[0])
+                    work.displaced.CopyFrom(
+                        min(unfinished_records, key=lambda record: record.spec.is_partial)
+                    )
                     work.displaced.ClearField("displaced")
                     # Inherit the restart lease, because the superseded command's node may be restarting.
-                    work.turn = former.turn if self._has_restart_lease(former) else ""
+                    work.turn = former_record.turn if self._has_restart_lease(former_record) else ""
             transaction.create(work)
 
         response.index = await self._commit(operation_id, begin)

@@ -118,19 +118,19 @@ class ForwardingControl(ControlInterface):
         requested.operation_id = request.operation_id or new_id(self.rng)
         deadline = self._deadline()
         is_uncertain = False
-        seen = 0
+        change_count = 0
         while True:
             try:
                 return await self._attempt(operation, requested, deadline)
             except _RETRIED as error:
                 is_uncertain |= isinstance(error, (UnknownOutcome, ConnectionLost))
                 log.debug("a write is tried again", method=operation.rpc, reason=error.message)
-            seen = await self._pause(seen, deadline, is_uncertain=is_uncertain)
+            change_count = await self._pause(change_count, deadline, is_uncertain=is_uncertain)
 
     async def _collect(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
         """Yields the leader's responses. Raises Unavailable if the leader is lost after the first one."""
         deadline = self._deadline()
-        seen = 0
+        change_count = 0
         has_begun = may_be_done = False
         request = self._resolve_self(request)
         while True:
@@ -146,7 +146,7 @@ class ForwardingControl(ControlInterface):
                         f"the manager that collected the {operation.collected} was lost; try again"
                     ) from error
                 may_be_done |= operation.is_change and isinstance(error, (UnknownOutcome, ConnectionLost))
-                seen = await self._pause(seen, deadline, is_uncertain=False)
+                change_count = await self._pause(change_count, deadline, is_uncertain=False)
             except SwarmletError as error:
                 # These calls have no operation id, so a retry may be refused for what the first attempt did.
                 if may_be_done and not has_begun:
@@ -180,11 +180,11 @@ class ForwardingControl(ControlInterface):
     ) -> AsyncGenerator[R, None]:
         """Relays a bidirectional stream to the leader. Never retries: a command must not start twice."""
         deadline = self._deadline()
-        seen = 0
+        change_count = 0
         while (leader := self.consensus.leader) is None or (
             leader.node_id == self.consensus.node_id and not self.consensus.is_leader
         ):
-            seen = await self._pause(seen, deadline, is_uncertain=False)
+            change_count = await self._pause(change_count, deadline, is_uncertain=False)
         try:
             if self.consensus.is_leader:
                 outputs = self._own(operation)(requests)
@@ -243,7 +243,7 @@ class ForwardingControl(ControlInterface):
 
     async def _agreed_index(self, deadline: float) -> int:
         """The leader's applied index, as of this call or later."""
-        seen = 0
+        change_count = 0
         while True:
             try:
                 async with asyncio.timeout_at(deadline):
@@ -252,7 +252,7 @@ class ForwardingControl(ControlInterface):
                 log.debug("no leader confirmed a read in time")
             except _RETRIED as error:
                 log.debug("a read is tried again", reason=error.message)
-            seen = await self._pause(seen, deadline, is_uncertain=False)
+            change_count = await self._pause(change_count, deadline, is_uncertain=False)
 
     async def _request_read_index(self, deadline: float) -> int:
         request = pb.ReadIndexRequest()
@@ -299,12 +299,12 @@ class ForwardingControl(ControlInterface):
 
     async def _until_replaced(self, leader: pb.RaftMember, *, or_leaderless: bool) -> None:
         """Returns once a manager other than `leader` leads; with `or_leaderless`, also once none leads."""
-        seen = 0
+        change_count = 0
         while True:
             current = self.consensus.leader
             if or_leaderless if current is None else current.node_id != leader.node_id:
                 return
-            seen = await self.consensus.leadership(seen)
+            change_count = await self.consensus.leadership(change_count)
 
     def _other_leader(self) -> pb.RaftMember:
         """Returns the leader if it is another manager. Raises NotLeader otherwise."""
@@ -314,8 +314,8 @@ class ForwardingControl(ControlInterface):
             raise NotLeader
         return leader
 
-    async def _pause(self, seen: int, deadline: float, *, is_uncertain: bool) -> int:
-        """Waits before a retry, until leadership changes or for PAUSE_SECONDS. Returns the new `seen`.
+    async def _pause(self, change_count: int, deadline: float, *, is_uncertain: bool) -> int:
+        """Waits until leadership changes, for PAUSE_SECONDS at most. Returns the new `change_count`.
 
         Raises the error of `no_leader` after the deadline, or if the quorum is certainly lost.
         """
@@ -323,12 +323,12 @@ class ForwardingControl(ControlInterface):
         if time() < deadline and not is_certainly_lost(self.consensus):
             try:
                 async with asyncio.timeout_at(min(time() + PAUSE_SECONDS, deadline)):
-                    return await self.consensus.leadership(seen)
+                    return await self.consensus.leadership(change_count)
             except TimeoutError:
                 # No attempt at the deadline itself: it could not be answered in time, but might be carried
                 # out.
                 if time() < deadline:
-                    return seen
+                    return change_count
         raise no_leader(self.consensus, self.control.store.view, is_uncertain=is_uncertain)
 
     async def _wait_applied(self, index: int) -> None:

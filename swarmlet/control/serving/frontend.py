@@ -103,5 +103,5 @@ async def _is_for_containers(node: Node) -> bool:
     """Whether any node runs a Docker engine. This node may be a manager without tasks."""
     if node.info().runtime == "docker":
         return True
-    listed = await node.control().list_nodes(pb.ListNodesRequest())
-    return any(other.description.engine.runtime == "docker" for other in listed.nodes)
+    response = await node.control().list_nodes(pb.ListNodesRequest())
+    return any(other.description.engine.runtime == "docker" for other in response.nodes)

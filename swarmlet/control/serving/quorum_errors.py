@@ -107,11 +107,11 @@ def no_leader(
     text = f"{OUTCOME_UNKNOWN} {NO_LEADER}" if is_uncertain else NO_LEADER
     if not members:
         text = f"{text} {_NO_STATE}"
-    elif not is_majority_lost and (why := _why_none_is_elected(consensus, view)):
+    elif not is_majority_lost and (election_obstacle := _why_none_is_elected(consensus, view)):
         text = (
-            f"{text} {_describe_unreachable(members, lost, view)}; {why}"
+            f"{text} {_describe_unreachable(members, lost, view)}; {election_obstacle}"
             if lost
-            else f"{text} All answer; {why}"
+            else f"{text} All answer; {election_obstacle}"
         )
     elif lost:
         remedy = _remedy(members, lost)
@@ -144,13 +144,13 @@ def would_have_majority(consensus: Consensus) -> bool:
 
 def _refusals(consensus: Consensus, view: Tables) -> str:
     """Explains why other managers refuse this manager's connections, with advice about their clocks."""
-    own = view.hostname(consensus.node_id)
-    listed = sorted(
-        f"{view.hostname(refusal.node_id)} {describe_refusal(refusal.cause, refusal.clock_seconds, own)}"
+    own_name = view.hostname(consensus.node_id)
+    descriptions = sorted(
+        f"{view.hostname(refusal.node_id)} {describe_refusal(refusal.cause, refusal.clock_seconds, own_name)}"
         for refusal in consensus.conditions().refusals
     )
     return (
-        f"{'; '.join(listed)}. {SET_CLOCK_ADVICE} The managers then find each other by themselves. "
+        f"{'; '.join(descriptions)}. {SET_CLOCK_ADVICE} The managers then find each other by themselves. "
         "Do not force a new cluster: that would split the swarm"
     )
 
@@ -160,13 +160,14 @@ def _leader_with_other_clock(consensus: Consensus, view: Tables) -> str:
 
     Raft's connections are older, so they may still work.
     """
-    own, leader = view.nodes.get(consensus.node_id), consensus.leader
-    if own is None or leader is None or abs(own.status.clock_offset_seconds) < CLOCKS_APART_SECONDS:
+    own_node, leader = view.nodes.get(consensus.node_id), consensus.leader
+    if own_node is None or leader is None or abs(own_node.status.clock_offset_seconds) < CLOCKS_APART_SECONDS:
         return ""
     return (
         f"The swarm's leader, {view.hostname(leader.node_id)}, does not answer the calls of manager "
-        f"{view.hostname(own.id)}, whose clock is {describe_offset(own.status.clock_offset_seconds)} the "
-        f"leader's, so that a certificate may not be valid by one of them. {SET_CLOCK_ADVICE} Until then, "
+        f"{view.hostname(own_node.id)}, whose clock is "
+        f"{describe_offset(own_node.status.clock_offset_seconds)} the leader's, "
+        f"so that a certificate may not be valid by one of them. {SET_CLOCK_ADVICE} Until then, "
         "run commands on the leader"
     )
 
@@ -175,14 +176,14 @@ def _broken_link(consensus: Consensus, view: Tables) -> str:
     """Explains that this manager cannot reach the leader that the other managers follow."""
     conditions = consensus.conditions()
     leader_id = conditions.unreachable_leader_id
-    own, leader = view.hostname(consensus.node_id), view.hostname(leader_id)
+    own_name, leader = view.hostname(consensus.node_id), view.hostname(leader_id)
     address = "".join(f" at {member.address}" for member in consensus.members if member.node_id == leader_id)
     followers = sorted(map(view.hostname, conditions.follower_ids))
     return (
-        f"The link between manager {own} and the swarm's leader, {leader}{address}, has been broken for "
+        f"The link between manager {own_name} and the swarm's leader, {leader}{address}, has been broken for "
         f"{span(consensus.leaderless_seconds)}. The leader is still followed by {', '.join(followers)}: run "
-        f"commands there, and check the network between {own} and {leader}. --stale shows the last state "
-        f"that {own} knows"
+        f"commands there, and check the network between {own_name} and {leader}. --stale shows the last "
+        f"state that {own_name} knows"
     )
 
 
@@ -191,13 +192,13 @@ def _quorum_size(members: Sequence[pb.RaftMember]) -> int:
 
 
 def _describe_unreachable(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: Tables) -> str:
-    listed = sorted(
+    descriptions = sorted(
         f"{view.hostname(member.node_id)} at {member.address} for {span(lost[member.node_id])}"
         for member in members
         if member.node_id in lost
     )
     verb = "is" if len(lost) == 1 else "are"
-    return f"{len(lost)} of {len(members)} managers {verb} unreachable ({', '.join(listed)})"
+    return f"{len(lost)} of {len(members)} managers {verb} unreachable ({', '.join(descriptions)})"
 
 
 def _why_none_is_elected(consensus: Consensus, view: Tables) -> str:
@@ -224,16 +225,16 @@ def _why_none_is_elected(consensus: Consensus, view: Tables) -> str:
 
 def _slow_disks(consensus: Consensus, view: Tables) -> str:
     """Names the managers whose disks are slow at present; empty if there are none."""
-    listed = sorted(
+    descriptions = sorted(
         f"{view.hostname(disk.node_id)} (up to {disk.longest_seconds:.1f} s)"
         for disk in consensus.conditions().slow_disks
         if disk.seconds_ago < SLOW_DISK_SECONDS
     )
-    if not listed:
+    if not descriptions:
         return ""
     return (
-        f"syncs to disk are slow on {', '.join(listed)}. Elections and changes wait for them: try again, and "
-        "give the managers' state directories faster disks"
+        f"syncs to disk are slow on {', '.join(descriptions)}. Elections and changes wait for them: try "
+        "again, and give the managers' state directories faster disks"
     )
 
 

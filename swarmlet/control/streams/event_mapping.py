@@ -123,22 +123,22 @@ def is_wanted(event: pb.Event, desired: Wanted) -> bool:
     return all(_is_of(event, key, desired[key]) for key in _BY_NAME if key in desired)
 
 
-def _is_by(author: pb.Author, wanted: Sequence[str]) -> bool:
+def _is_by(author: pb.Author, filter_values: Sequence[str]) -> bool:
     """Whether a wanted text names the author: by name, by kind, or by both.
 
     The event's attribute is not used, since a container's label may set it.
     """
-    known = (author.name, author.kind, f"{author.kind}:{author.name}")
-    return bool(author.kind) and any(text in known for text in wanted)
+    names = (author.name, author.kind, f"{author.kind}:{author.name}")
+    return bool(author.kind) and any(text in names for text in filter_values)
 
 
 def _is_of(event: pb.Event, kind: str, references: Sequence[str]) -> bool:
     """Whether the event concerns an object of that kind whose id or name starts with one of `references`."""
     if event.type == kind:
-        known = [event.actor_id, event.attributes["name"]]
+        names = [event.actor_id, event.attributes["name"]]
     else:
-        known = [event.attributes.get(f"{_LABEL}{kind}.{part}", "") for part in ("id", "name")]
-    return any(has_prefix(text, references) for text in known if text)
+        names = [event.attributes.get(f"{_LABEL}{kind}.{part}", "") for part in ("id", "name")]
+    return any(has_prefix(text, references) for text in names if text)
 
 
 def _event(change: ObjectChange, kind: str, action: str, actor_id: str) -> pb.Event:

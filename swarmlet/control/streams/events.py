@@ -74,32 +74,34 @@ class EventLog:
         since_ns = _nanoseconds(request.since) if request.HasField("since") else None
         until_ns = _nanoseconds(request.until) if request.HasField("until") else None
         is_from_start = since_ns is not None and not request.after_index
-        seen = 0 if is_from_start else request.after_index or self._store.applied_index
+        last_index = 0 if is_from_start else request.after_index or self._store.applied_index
         while True:
             updates, history = self._updates, self._store.view.history
-            is_missing = not is_from_start and seen < max(self._dropped_index, history.dropped_index)
-            records = [r for r in history.records_after(seen) if _is_between(r.time_ns, since_ns, until_ns)]
+            is_missing = not is_from_start and last_index < max(self._dropped_index, history.dropped_index)
+            records = [
+                r for r in history.records_after(last_index) if _is_between(r.time_ns, since_ns, until_ns)
+            ]
             if is_from_start and request.recorded_max:
                 records = records[-request.recorded_max :]
-            changes = self._changes_after(max(seen, self._dropped_index))
-            seen, is_from_start = max(seen, self._store.applied_index), False
+            changes = self._changes_after(max(last_index, self._dropped_index))
+            last_index, is_from_start = max(last_index, self._store.applied_index), False
             if is_missing:
                 yield pb.EventsResponse(warnings=[MISSED])
             for page in _pages(records, changes):
-                if shown := [
+                if matching_events := [
                     event
                     for event in page
                     if _is_between(event.time.ToNanoseconds(), since_ns, until_ns)
                     and is_wanted(event, desired)
                 ]:
-                    yield pb.EventsResponse(events=shown)
+                    yield pb.EventsResponse(events=matching_events)
                 await asyncio.sleep(0)
-            left = None if until_ns is None else until_ns / 1e9 - self._now().timestamp()
-            if left is not None and left <= 0:
+            seconds_left = None if until_ns is None else until_ns / 1e9 - self._now().timestamp()
+            if seconds_left is not None and seconds_left <= 0:
                 return
             if updates is self._updates:
                 with suppress(TimeoutError):
-                    wait_seconds = None if left is None else min(left, WAIT_SECONDS_MAX)
+                    wait_seconds = None if seconds_left is None else min(seconds_left, WAIT_SECONDS_MAX)
                     async with asyncio.timeout(wait_seconds):
                         await updates.wait()
 

@@ -58,9 +58,11 @@ async def service_stats(
     hostnames: dict[str, str] = {}
 
     def ready_node_ids() -> list[str]:
-        found = [node.id for node in view.nodes if node.status.state == pb.NODE_STATE_READY]
-        hostnames.update((node_id, view.hostname(node_id)) for node_id in found if node_id not in hostnames)
-        return found
+        ready_ids = [node.id for node in view.nodes if node.status.state == pb.NODE_STATE_READY]
+        hostnames.update(
+            (node_id, view.hostname(node_id)) for node_id in ready_ids if node_id not in hostnames
+        )
+        return ready_ids
 
     call = pb.AgentCall(stats=requested)
     async with aclosing(

@@ -26,10 +26,10 @@ class Watches(ControlBase):
         next responses as creations, before any later change. If a slow reader has missed changes, a new
         snapshot follows. Raises InvalidArgument for an unknown kind.
         """
-        known = [table.kind for table in self.store.view.all_tables()]
+        known_kinds = [table.kind for table in self.store.view.all_tables()]
         for kind in request.kinds:
-            if kind not in known:
-                raise InvalidArgument(f"unknown kind '{kind}' to watch: use {', '.join(known)}")
+            if kind not in known_kinds:
+                raise InvalidArgument(f"unknown kind '{kind}' to watch: use {', '.join(known_kinds)}")
         services = frozenset([*request.service_ids, *filter(None, [request.service_id])])
         with self.store.watching(lambda change: _is_wanted(change.current, request, services)) as watcher:
             # There is no await between the subscription, or a loss of changes, and reading the objects.
@@ -54,9 +54,9 @@ class Watches(ControlBase):
                 response = pb.WatchResponse()
                 size_bytes = 0
             event = response.events.add(kind=kind)
-            shown = getattr(event.object, kind_of(value))
-            shown.CopyFrom(value)
-            self._prepare(shown)
+            object_copy = getattr(event.object, kind_of(value))
+            object_copy.CopyFrom(value)
+            self._prepare(object_copy)
             size_bytes += event.ByteSize()
         if response.events or response.snapshot:
             yield response

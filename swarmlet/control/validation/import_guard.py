@@ -153,7 +153,7 @@ def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str
 
 def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, guarded: list[str]) -> Iterator[str]:
     """Yields an instruction for each guarded constraint that the new spec lacks."""
-    kept = parse_constraints(new.placement.constraints)
+    new_constraints = parse_constraints(new.placement.constraints)
     needed = []
     for text in guarded:
         # Users give the label too, with any value.
@@ -164,7 +164,7 @@ def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, guarded: list[str])
         needed += (c for c in parse_constraints(old.placement.constraints) if c.key == "node.hostname")
     for text in old.placement.constraints:
         constraint = parse_constraints([text])[0]
-        if constraint in kept:
+        if constraint in new_constraints:
             continue
         if text.startswith(WAITS_FOR):
             yield f"first move {text.removeprefix(WAITS_FOR)}, which has its data"

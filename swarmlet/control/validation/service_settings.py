@@ -27,9 +27,9 @@ _PLACEHOLDER_ID = "x" * 25
 
 def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) -> None:
     """Raises InvalidArgument for the first refused setting that the `current` spec does not have."""
-    known = set() if current is None else set(_refusals(current))
+    current_refusals = set() if current is None else set(_refusals(current))
     for reason in _refusals(spec):
-        if reason not in known:
+        if reason not in current_refusals:
             raise InvalidArgument(reason)
     generic = spec.task_template.resources.reservations.generic_resources
     if current is None or generic != current.task_template.resources.reservations.generic_resources:

@@ -31,8 +31,8 @@ _OOM_SCORE_MAX = 1000
 def check_runnable(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises InvalidArgument for a new setting that no engine can run, unless it only gets a warning."""
     current = view.services.by_name(spec.name) or pb.Service()
-    known = {*_obstacles(view, current.spec), *_obstacles(view, current.previous_spec)}
-    reason = next((reason for reason in _obstacles(view, spec) if reason not in known), "")
+    current_obstacles = {*_obstacles(view, current.spec), *_obstacles(view, current.previous_spec)}
+    reason = next((reason for reason in _obstacles(view, spec) if reason not in current_obstacles), "")
     has_tasks = spec.mode.replicated.replicas or not spec.mode.HasField("replicated")
     if not (reason and has_tasks):
         return
@@ -84,9 +84,11 @@ def _obstacles(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
 def _network_conflicts(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
     """Yields the spec's conflicts with the network `host` or `none`, which must be a task's only network."""
     targets = [network.target for network in spec.task_template.networks]
-    found = [view.networks.get(target) or view.networks.by_name(target) for target in targets]
+    stored_networks = [view.networks.get(target) or view.networks.by_name(target) for target in targets]
     drivers = {
-        network.spec.name: networks.driver_of(network.spec) for network in found if network is not None
+        network.spec.name: networks.driver_of(network.spec)
+        for network in stored_networks
+        if network is not None
     }
     for name in (name for name, driver in drivers.items() if driver in ("host", "null")):
         if others := ", ".join(other for other in drivers if other != name):

@@ -44,19 +44,19 @@ def assign_blocks(tx: Transaction, node_ids: Iterable[str], network_id: str) -> 
     network = tx.get(pb.Network, network_id)
     if network is None or not networks.is_allocated(network):
         return
-    given = set(addresses.given_by(tx, network_id))
+    shared_addresses = set(addresses.given_by(tx, network_id))
     shared = addresses.shared(tx.view, network_id) + len(addresses.shared_by(tx, network_id))
     for node_id in node_ids:
         node = tx.get(pb.Node, node_id)
         if node is None or any(block.network_id == network_id for block in node.shares):
             continue
-        ip_range = _free_range(network, shared, _held_in(tx.view, network, given))
+        ip_range = _free_range(network, shared, _held_in(tx.view, network, shared_addresses))
         if ip_range is None:
             return
         with tx.edit(node) as changed:
             block = changed.shares.add(network_id=network_id, ip_range=ip_range)
             block.prefix_length = _pool(network).subnet.prefixlen
-        given.update(networks.addresses_of(block))
+        shared_addresses.update(networks.addresses_of(block))
         shared += len(networks.addresses_of(block))
         # So that a transaction that takes an address of the network at the same time is made again.
         tx.update(network)
@@ -84,9 +84,9 @@ def _unassigned_capacity(network: pb.Network, shared: int) -> int:
     return max(0, _pool(network).capacity // 2 - shared)
 
 
-def _held_in(view: Tables, network: pb.Network, given: Iterable[str]) -> Callable[[str], bool]:
-    """Returns a predicate for the addresses that are in use on the network or are among `given`."""
-    return lambda address: address in given or addresses.is_held(view, network.id, address)
+def _held_in(view: Tables, network: pb.Network, shared_addresses: Iterable[str]) -> Callable[[str], bool]:
+    """Returns a predicate for the addresses that are in use on the network, or in a node's share."""
+    return lambda address: address in shared_addresses or addresses.is_held(view, network.id, address)
 
 
 def _free_range(network: pb.Network, shared: int, is_taken: Callable[[str], bool]) -> str | None:
@@ -96,7 +96,7 @@ def _free_range(network: pb.Network, shared: int, is_taken: Callable[[str], bool
         return None
     desired = max(1, capacity // PARTS_OF_ROOM)
     for size in (size for size in addresses.BLOCK_SIZES if size <= desired):
-        found = _pool(network).free_block(size, is_taken, given=shared)
-        if found is not None:
-            return str(found)
+        block = _pool(network).free_block(size, is_taken, shared_count=shared)
+        if block is not None:
+            return str(block)
     return None

@@ -58,24 +58,26 @@ def take(tx: Transaction, network_id: str, families: Collection[int] = BOTH) -> 
         raise AllocationError(f"network {network_id} no longer exists")
     capacities = _capacities(network)
     held = _held_count(tx.view, network_id)
-    given = shared_by(tx, network_id) if networks.takes_standalone_containers(network) else frozenset()
-    former = {vip.addr for vip in network.former_virtual_ips}
-    if min(pool.capacity for _, pool in _pools(network)) - held - len(former) <= len(tx.changes):
+    shared_addresses = (
+        shared_by(tx, network_id) if networks.takes_standalone_containers(network) else frozenset()
+    )
+    former_addresses = {vip.addr for vip in network.former_virtual_ips}
+    if min(pool.capacity for _, pool in _pools(network)) - held - len(former_addresses) <= len(tx.changes):
         # Only with so few left could the search come round to an address that this transaction has
         # assigned itself.
-        given = given_by(tx, network_id)
-    _check_capacity(network, families, held + len(given) // len(capacities))
+        shared_addresses = given_by(tx, network_id)
+    _check_capacity(network, families, held + len(shared_addresses) // len(capacities))
     addresses = []
     with tx.edit(network) as changed:
         # Networks on a LAN begin without any.
         changed.next_places.extend(0 for number, _ in _pools(network) if number >= len(network.next_places))
         for family in sorted(set(families) & capacities.keys()):
-            found = _next_address(tx.view, changed, family, given | former)
-            found = found or _next_address(tx.view, changed, family, given)
-            if found is None:
+            free_address = _next_address(tx.view, changed, family, shared_addresses | former_addresses)
+            free_address = free_address or _next_address(tx.view, changed, family, shared_addresses)
+            if free_address is None:
                 raise exhausted(network, family)
-            forget_address(changed, found)
-            addresses.append(found)
+            forget_address(changed, free_address)
+            addresses.append(free_address)
     return addresses
 
 
@@ -89,19 +91,21 @@ def take_virtual_ip(tx: Transaction, network_id: str, family: int, service_name:
     return address
 
 
-def _next_address(view: Tables, network: pb.Network, family: int, given: frozenset[str]) -> str | None:
+def _next_address(
+    view: Tables, network: pb.Network, family: int, shared_addresses: frozenset[str]
+) -> str | None:
     """Returns the next free address of the family, or None, and advances the network's search position."""
 
     def is_taken(address: str) -> bool:
-        return address in given or is_held(view, network.id, address)
+        return address in shared_addresses or is_held(view, network.id, address)
 
     for number, pool in _pools(network):
         if pool.subnet.version != family:
             continue
-        place = pool.next_free(network.next_places[number], is_taken)
-        if place is not None:
-            network.next_places[number] = place + 1
-            return pool.address(place)
+        position = pool.next_free(network.next_places[number], is_taken)
+        if position is not None:
+            network.next_places[number] = position + 1
+            return pool.address(position)
     return None
 
 
@@ -157,12 +161,12 @@ def _held_count(view: Tables, network_id: str) -> int:
 
 def shared_by(tx: Transaction, network_id: str) -> frozenset[str]:
     """Returns the network's addresses that the transaction has added to nodes' shares and leases."""
-    found: set[tuple[str, str]] = set()
+    added_addresses: set[tuple[str, str]] = set()
     for node in (change.object.node for change in tx.changes):
         if node.shares or node.leases:
-            known = networks.standalone_addresses(tx.view.nodes.get(node.id) or pb.Node())
-            found.update(set(networks.standalone_addresses(node)).difference(known))
-    return frozenset(address for owner_id, address in found if owner_id == network_id)
+            stored_addresses = networks.standalone_addresses(tx.view.nodes.get(node.id) or pb.Node())
+            added_addresses.update(set(networks.standalone_addresses(node)).difference(stored_addresses))
+    return frozenset(address for owner_id, address in added_addresses if owner_id == network_id)
 
 
 def given_by(tx: Transaction, network_id: str) -> frozenset[str]:

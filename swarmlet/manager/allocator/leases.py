@@ -72,14 +72,16 @@ def _drop_released(tx: Transaction, node_id: str) -> None:
 def _without_released(node: pb.Node) -> pb.Node:
     """Returns a copy of the node without the leases and recalled addresses that it has released."""
     description, changed = node.description, deepcopy(node)
-    wanted = {request.id for request in description.lease_requests}
+    requested_ids = {request.id for request in description.lease_requests}
     # A node that has lost its records, or runs an older version again, wants none of those in use.
     used = {
         (guest.network_id, a) for guest in description.guests for a in (guest.address, guest.address6) if a
     }
     del changed.leases[:]
     changed.leases.extend(
-        lease for lease in node.leases if lease.id in wanted or (lease.network_id, lease.address) in used
+        lease
+        for lease in node.leases
+        if lease.id in requested_ids or (lease.network_id, lease.address) in used
     )
     released = {(entry.network_id, entry.address) for entry in description.released_addresses}
     for share in changed.shares:
@@ -171,26 +173,26 @@ def _obstacle(view: Tables, request: pb.AddressLease) -> _Obstacle | None:
         )
     if not request.address:
         return None
-    found = next(_obstacles(view, network, request.address), None)
+    obstacle = next(_obstacles(view, network, request.address), None)
     subject = f"address {request.address.partition('/')[0][:64]} on network {network.spec.name}"
-    return found and found._replace(error=f"{subject} {found.error}")
+    return obstacle and obstacle._replace(error=f"{subject} {obstacle.error}")
 
 
 def _obstacles(view: Tables, network: pb.Network, address: str) -> Iterator[_Obstacle]:
     """Yields the reasons why the address cannot be leased, each as the end of a sentence."""
     if reason := _why_not_assignable(network, address):
         yield _Obstacle(reason)
-    place = network.id, address
-    for task in view.tasks.find("address", place):
+    address_key = network.id, address
+    for task in view.tasks.find("address", address_key):
         yield _Obstacle(f"is already in use by task {task.name or task.id}")
-    for service in view.services.find("virtual_ip", place):
+    for service in view.services.find("virtual_ip", address_key):
         yield _Obstacle(f"is already in use by service {service.spec.name}")
     for node in view.nodes.find("guest_network", network.id):
         for guest in node.description.guests:
-            if place in ((guest.network_id, guest.address), (guest.network_id, guest.address6)):
+            if address_key in ((guest.network_id, guest.address), (guest.network_id, guest.address6)):
                 name = guest.name or guest.endpoint_id[:12]
                 yield _Obstacle(f"is already in use by container {name} on node {node.description.hostname}")
-    for node in view.nodes.find("address", place):
+    for node in view.nodes.find("address", address_key):
         yield _held_by(node)
     for node in view.nodes.find("share_network", network.id) if ":" in address else ():
         shares = (share for share in node.shares if share.network_id == network.id)

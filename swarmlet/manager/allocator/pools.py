@@ -36,9 +36,9 @@ class Pool:
     def capacity(self) -> int:
         return self.last - self.first + 1 - len(self.reserved)
 
-    def address(self, place: int) -> str:
+    def address(self, position: int) -> str:
         """Returns the address at this position of the pool, with its prefix length."""
-        return f"{self.subnet.network_address + self.first + place}/{self.subnet.prefixlen}"
+        return f"{self.subnet.network_address + self.first + position}/{self.subnet.prefixlen}"
 
     def has(self, address: IPAddress) -> bool:
         """Whether the address is in the pool's range and is not reserved."""
@@ -58,21 +58,23 @@ class Pool:
         """
         size = self.last - self.first + 1
         for step in range(size):
-            place = (start + step) % size
-            if self.first + place not in self.reserved and not is_taken(self.address(place)):
-                return place
+            position = (start + step) % size
+            if self.first + position not in self.reserved and not is_taken(self.address(position)):
+                return position
         return None
 
-    def free_block(self, size: int, is_taken: Callable[[str], bool], *, given: int = 0) -> IPNetwork | None:
+    def free_block(
+        self, size: int, is_taken: Callable[[str], bool], *, shared_count: int = 0
+    ) -> IPNetwork | None:
         """A range of that many addresses (a power of two) of which none is reserved or taken.
 
         Looks at a bounded number of ranges, aligned as a network of that size must be. Begins at the end
-        of the subnet, but before the `given` addresses that earlier calls have found there.
+        of the subnet, but before the `shared_count` addresses that earlier calls have found there.
         """
         last = (self.last + 1) // size * size - size
         count = min(BLOCKS_MAX, (last - self.first) // size + 1)
         for step in range(count):
-            begin = last - (given // size + step) % count * size
+            begin = last - (shared_count // size + step) % count * size
             offsets = range(begin, begin + size)
             if all(o not in self.reserved and not is_taken(self.address(o - self.first)) for o in offsets):
                 prefix = self.subnet.max_prefixlen - size.bit_length() + 1

@@ -54,11 +54,11 @@ def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.Por
         if requested.publish_mode != pb.PUBLISH_MODE_INGRESS:
             continue
         if not requested.published_port:
-            kept = held.get((port.name, port.protocol, port.target_port), [])
+            held_numbers = held.get((port.name, port.protocol, port.target_port), [])
             unused = (
                 number for number in unsearched[port.protocol] if (port.protocol, number) not in host_ports
             )
-            port.published_port = _first_free(requested, chain(kept, unused), avoided)
+            port.published_port = _first_free(requested, chain(held_numbers, unused), avoided)
             avoided.add((port.protocol, port.published_port))
         holder = taken.get((port.protocol, port.published_port))
         if holder is not None:

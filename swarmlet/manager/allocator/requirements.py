@@ -110,11 +110,11 @@ def make_ready(tx: Transaction, service: pb.Service, task: pb.Task, now: datetim
 
 def check_networks(view: Tables, task: pb.Task) -> list[tuple[pb.Network, pb.NetworkAttachmentConfig]]:
     """The networks that the task is to be on. Raises AllocationError if one cannot be had or has no room."""
-    found = _networks_of(view, task.spec.networks, task.endpoint.spec)
-    for network, _ in found:
+    attached_networks = _networks_of(view, task.spec.networks, task.endpoint.spec)
+    for network, _ in attached_networks:
         if networks.has_cluster_addresses(network):
             addresses.check_capacity(view, network)
-    return found
+    return attached_networks
 
 
 def lacks_further_network(view: Tables, task: pb.Task, predecessor: pb.Task) -> bool:
@@ -133,23 +133,23 @@ def _networks_of(
     view: Tables, attachments: Iterable[pb.NetworkAttachmentConfig], endpoint: pb.EndpointSpec
 ) -> list[tuple[pb.Network, pb.NetworkAttachmentConfig]]:
     """The networks of one spec, ingress last. Raises AllocationError if one is missing or not allocated."""
-    found = []
+    attached_networks = []
     for attachment in attachments:
         network = view.networks.get(attachment.target)
         if network is None:
             raise AllocationError(f"network {attachment.target} not found")
-        found.append((network, attachment))
+        attached_networks.append((network, attachment))
     if networks.needs_ingress(endpoint):
         ingress = view.ingress_network()
         if ingress is not None:
-            found.append((ingress, pb.NetworkAttachmentConfig(target=ingress.id)))
+            attached_networks.append((ingress, pb.NetworkAttachmentConfig(target=ingress.id)))
         elif _will_have_ingress(view):
             raise AllocationPending
-    for network, _ in found:
+    for network, _ in attached_networks:
         if not networks.is_allocated(network):
             _check_allocatable(view, network)
             raise AllocationPending
-    return found
+    return attached_networks
 
 
 def _will_have_ingress(view: Tables) -> bool:

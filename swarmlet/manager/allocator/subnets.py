@@ -60,14 +60,14 @@ def allocated_network(
         changed.driver_state.options[networks.VXLAN_PORT_OPTION] = str(cluster.data_path_port)
     changed.ipam_options.driver.name = networks.DEFAULT_IPAM
     used = [subnet for other in others for subnet in networks.subnets_of(other)]
-    given = [config for config in network.spec.ipam_options.configs if config.subnet]
-    requested_for = [ipaddress.ip_network(config.subnet) for config in given]
+    subnet_configs = [config for config in network.spec.ipam_options.configs if config.subnet]
+    requested_for = [ipaddress.ip_network(config.subnet) for config in subnet_configs]
     _check_subnets(requested_for, filter(networks.is_allocated, others))
     families = {subnet.version for subnet in requested_for}
     used.extend(requested_for)
     if 4 not in families:
         _add_subnet(changed, _free_ipv4_subnet(network, used, cluster, _nearby_subnets(nodes, cluster)), used)
-    for config in given:
+    for config in subnet_configs:
         changed.ipam_options.configs.add().CopyFrom(config)
     if network.spec.ipv6_enabled and 6 not in families:
         _add_subnet(changed, _free_ipv6_subnet(network, used, cluster), used)
@@ -132,8 +132,8 @@ def _free_ipv4_subnet(
     """
     for shortest in [*sorted({subnet.prefixlen for subnet in host_subnets}), 33]:
         avoided = [*used, *(subnet for subnet in host_subnets if subnet.prefixlen >= shortest)]
-        if (found := _first_free(network, avoided, cluster)) is not None:
-            return found
+        if (free_network := _first_free(network, avoided, cluster)) is not None:
+            return free_network
     raise AllocationError(NO_IPV4_SUBNET)
 
 
@@ -147,15 +147,15 @@ def _first_free(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster)
         last_one = ipaddress.ip_network((int(pools[0].broadcast_address), large), strict=False)
         if not any(networks.overlap(last_one, other) for other in used):
             return last_one
-    return next((found for pool in pools if (found := free_subnet(pool, size, used)) is not None), None)
+    return next((subnet for pool in pools if (subnet := free_subnet(pool, size, used)) is not None), None)
 
 
 def _free_ipv6_subnet(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) -> IPNetwork:
-    own = int.from_bytes(b"\xfd" + hashlib.sha256(cluster.id.encode()).digest()[:5])
-    pool = ipaddress.IPv6Network((own << 80, 48))
-    found = free_subnet(pool, ULA_SUBNET_PREFIX, used)
-    if found is None:
+    global_id = int.from_bytes(b"\xfd" + hashlib.sha256(cluster.id.encode()).digest()[:5])
+    pool = ipaddress.IPv6Network((global_id << 80, 48))
+    subnet = free_subnet(pool, ULA_SUBNET_PREFIX, used)
+    if subnet is None:
         raise AllocationError(
             f"no IPv6 subnet is left in {pool} for network {network.spec.name}: specify one"
         )
-    return found
+    return subnet

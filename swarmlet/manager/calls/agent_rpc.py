@@ -109,23 +109,23 @@ class AgentRpc:
             raise NotFound("no call is waiting for this answer")
         call.is_answered = True
         receiving = asyncio.create_task(call.take(first, responses))
-        ended = asyncio.create_task(call.ended.wait())
+        call_end = asyncio.create_task(call.ended.wait())
         try:
             while True:
                 next_input = asyncio.create_task(call.inputs.get())
                 try:
-                    waits: list[asyncio.Future[Any]] = [next_input, receiving, ended]
+                    waits: list[asyncio.Future[Any]] = [next_input, receiving, call_end]
                     await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 finally:
                     next_input.cancel()
                 if receiving.done():
                     receiving.result()
-                if receiving.done() or ended.done():
+                if receiving.done() or call_end.done():
                     return
                 yield next_input.result()
         finally:
             call.is_over.set()
-            await cancel(receiving, ended)
+            await cancel(receiving, call_end)
 
     async def _finish(self, call: _Call) -> None:
         """Ends the call's queue of responses once the agent's stream or its session has ended."""

@@ -362,10 +362,10 @@ class _Reader:
         if not updates or len(self._reported) >= REPORTED_MAX or len(self._warnings) >= WARNINGS_MAX:
             return
         self._reported.update((node_id, name, what) for name in updates)
-        listed = first_few(updates, TASKS_LISTED_MAX)
+        tasks_text = first_few(updates, TASKS_LISTED_MAX)
         hostname = self._broker.store.view.hostname(node_id)
         text = f"incomplete log stream: node {hostname} {what}"
-        self._warnings[f"{text} ({listed})" if listed else text] = None
+        self._warnings[f"{text} ({tasks_text})" if tasks_text else text] = None
         self.wake()
 
 

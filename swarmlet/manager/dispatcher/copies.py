@@ -156,8 +156,8 @@ class Copies:
     def _forget(self, node_id: str, transaction: Transaction) -> None:
         """Removes from `Node.copies` the clones of the node's server that no longer try to connect."""
         node = transaction.get(pb.Node, node_id) or pb.Node()
-        kept = [copy for copy in node.copies if copy.boot_id in self._waits.get(node_id, ())]
-        if len(kept) < len(node.copies):
+        kept_copies = [copy for copy in node.copies if copy.boot_id in self._waits.get(node_id, ())]
+        if len(kept_copies) < len(node.copies):
             with transaction.edit(node) as changed:
                 del changed.copies[:]
-                changed.copies.extend(kept)
+                changed.copies.extend(kept_copies)

@@ -196,14 +196,16 @@ class Dispatcher:
             source.invalidate()
         self._send_session_settings()
         self._send_info()
-        left = self._refresh_services(dict.fromkeys({*self._known_services(), *self.table.service_ids}))
+        departed_tasks = self._refresh_services(
+            dict.fromkeys({*self._known_services(), *self.table.service_ids})
+        )
         for node_id in {*self.addresses.node_ids, *(node.id for node in self.store.view.nodes)}:
             self._refresh_address(node_id)
         for node_id in {*self._liveness.node_ids, *self.sessions.awaited}:
             self._end_if_gone(node_id)
         for session in self.sessions:
             session.everything_changed()
-        self.draining.begin(left, self.table.revision)
+        self.draining.begin(departed_tasks, self.table.revision)
 
     def _known_services(self) -> set[str]:
         """Returns the ids of all possible entries of the endpoint table.
@@ -211,11 +213,13 @@ class Dispatcher:
         They include standalone containers, and services that were removed while tasks of theirs still run.
         """
         view = self.store.view
-        known = {*(service.id for service in view.services), *view.tasks.index_keys("service")}
-        known.update(view.tasks.index_keys("one_off"))
+        service_ids = {*(service.id for service in view.services), *view.tasks.index_keys("service")}
+        service_ids.update(view.tasks.index_keys("one_off"))
         for network_id in view.nodes.index_keys("guest_network"):
-            known.update(*map(standalone_containers.entry_ids, view.nodes.find("guest_network", network_id)))
-        return known
+            service_ids.update(
+                *map(standalone_containers.entry_ids, view.nodes.find("guest_network", network_id))
+            )
+        return service_ids
 
     def _process(self, changes: Iterable[ObjectChange]) -> None:
         """Updates the tables from the store's changes, and marks what each session must send."""
@@ -263,13 +267,13 @@ class Dispatcher:
         if is_source_affected:
             for open_session in self.sessions:
                 open_session.sources_changed()
-        left = self._refresh_services(services)
+        departed_tasks = self._refresh_services(services)
         for node_id, task_ids in tasks.items():
             session = self.sessions.get(node_id)
             if session is not None:
                 session.tasks_changed(task_ids)
         # Sessions send later, so a task that leaves the table is draining before its shutdown could be sent.
-        self.draining.begin(left, self.table.revision)
+        self.draining.begin(departed_tasks, self.table.revision)
 
     def _node_changed(self, node: pb.Node, change: ObjectChange) -> list[str]:
         """Notifies sessions of a node's change; returns the services whose endpoints may differ."""
@@ -343,13 +347,13 @@ class Dispatcher:
         near: defaultdict[Session, list[str]] = defaultdict(list)
         for service_id, task_ids in services.items():
             was_for_all, before = table.is_for_all(service_id), table.networks_of(service_id)
-            left = table.refresh(self.store.view, service_id, task_ids)
-            if left is None:
+            departed_tasks = table.refresh(self.store.view, service_id, task_ids)
+            if departed_tasks is None:
                 continue
             is_for_all = is_for_all or was_for_all or table.is_for_all(service_id)
             for session in self.sessions.near({*before, *table.networks_of(service_id)}):
                 near[session].append(service_id)
-            all_left.extend(left)
+            all_left.extend(departed_tasks)
         for session in self.sessions if is_for_all else near:
             near_by = near.get(session, ())
             session.table_changed(first_revision, near_by, is_urgent=bool(all_left or near_by))

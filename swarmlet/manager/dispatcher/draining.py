@@ -57,13 +57,13 @@ class DrainingTasks:
         stop a moment later, and a Down node may return while other nodes still send connections to it.
         """
         tasks = filter(None, map(self._store.view.tasks.get, task_ids))
-        left = {task.id for task in tasks if task.status.state == pb.TASK_STATE_RUNNING}
-        if not left:
+        running_ids = {task.id for task in tasks if task.status.state == pb.TASK_STATE_RUNNING}
+        if not running_ids:
             return
         for batch in self._batches:
-            batch.tasks -= left
-        self._tasks |= left
-        self._batches.append(_DrainBatch(revision, left, dict.fromkeys(self._unconfirmed(revision))))
+            batch.tasks -= running_ids
+        self._tasks |= running_ids
+        self._batches.append(_DrainBatch(revision, running_ids, dict.fromkeys(self._unconfirmed(revision))))
         self._finish_confirmed()
         self._poll_later()
 
@@ -106,17 +106,17 @@ class DrainingTasks:
 
     def clear(self) -> None:
         """Forgets all draining tasks and slow nodes, and cancels the next check for slow nodes."""
-        for known in (self._tasks, self._batches, self.slow_nodes):
-            known.clear()
+        for collection in (self._tasks, self._batches, self.slow_nodes):
+            collection.clear()
         if self._looking is not None:
             self._looking.cancel()
             self._looking = None
 
     def _finish_confirmed(self) -> None:
         """Releases the tasks that wait for no more nodes, so that their agents may stop them."""
-        ended = [batch for batch in self._batches if not batch.nodes]
+        finished_batches = [batch for batch in self._batches if not batch.nodes]
         self._batches = [batch for batch in self._batches if batch.nodes]
-        for task_id in [task_id for batch in ended for task_id in sorted(batch.tasks)]:
+        for task_id in [task_id for batch in finished_batches for task_id in sorted(batch.tasks)]:
             self._tasks.discard(task_id)
             task = self._store.view.tasks.get(task_id)
             session = self._sessions.get(task.node_id) if task is not None else None

@@ -34,9 +34,9 @@ class NodeClocks:
         """By node: what its clock shows at the event loop's time 0, in seconds since 1970."""
         self._wake = asyncio.Event()
 
-    def note(self, node_id: str, shown: Timestamp) -> None:
+    def note(self, node_id: str, node_time: Timestamp) -> None:
         """Records what a node's clock shows now."""
-        self._zeros[node_id] = shown.seconds - asyncio.get_running_loop().time()
+        self._zeros[node_id] = node_time.seconds - asyncio.get_running_loop().time()
         self._wake.set()
 
     async def run(self) -> None:

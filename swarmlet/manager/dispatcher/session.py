@@ -417,8 +417,8 @@ class Session:
         assignments.version = self._next_version()
         payloads = _split_off_payloads(assignments)
         before = [(pb.ManagerMessage(assignments_part=part).SerializeToString(),) for part in payloads]
-        own = pb.ManagerMessage(assignments=assignments).SerializeToString()
-        return [*before, (own, *parts)]
+        session_part = pb.ManagerMessage(assignments=assignments).SerializeToString()
+        return [*before, (session_part, *parts)]
 
     def _next_version(self) -> int:
         """Returns a new assignments version, and records which table revision it carries."""

@@ -92,7 +92,7 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
     """
     if len(report.updates) > UPDATES_MAX:
         raise InvalidArgument(f"a report of more than {UPDATES_MAX} tasks")
-    known = []
+    accepted_updates = []
     for update in report.updates:
         task, status = tasks.get(update.task_id), update.status
         if task is None or status.state not in _TASK_STATES:
@@ -104,8 +104,8 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
         _bound_readiness(status)
         status.output = status.output[-TEXT_LENGTH_MAX:]
         _check_size("the status of a task", update, STATUS_BYTES_MAX + 4 * task.endpoint.ByteSize())
-        known.append(update)
-    return known
+        accepted_updates.append(update)
+    return accepted_updates
 
 
 def _bound_readiness(status: pb.TaskStatus) -> None:

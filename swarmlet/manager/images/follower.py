@@ -181,22 +181,22 @@ class ImageFollower:
         began = self._now()
         # A digest that a service is waiting for needs its platforms, so the manifest is read.
         is_wanted = any(wants(service, before.digest) and not is_busy(service) for service in services)
-        known = before.digest if before.digest and not is_wanted else ""
+        known_digest = before.digest if before.digest and not is_wanted else ""
         if not before.digest and len(digests := {digest_of(service.spec) for service in services}) == 1:
-            known = digests.pop()
+            known_digest = digests.pop()
         logins = [service.spec.task_template.container_spec.pull_auth for service in services]
-        found = await self._check_tag(name, logins, known)
-        if not found.error:
+        tag_check = await self._check_tag(name, logins, known_digest)
+        if not tag_check.error:
             with acting_as(FOLLOWER):
                 await self._store.batch(
-                    partial(_note_check, service, found)
+                    partial(_note_check, service, tag_check)
                     for service in services
-                    if found.denied_logins or service.replaced_digests
+                    if tag_check.denied_logins or service.replaced_digests
                 )
         deferred, refusals = [], {}
-        for service in () if found.error else services:
+        for service in () if tag_check.error else services:
             try:
-                if not await self._roll_out(service, found):
+                if not await self._roll_out(service, tag_check):
                     deferred.append(service.id)
             except (NotLeader, Unavailable, UnknownOutcome):
                 raise
@@ -206,51 +206,51 @@ class ImageFollower:
         def record(transaction: Transaction) -> None:
             with editing_tag(transaction, name) as tag:
                 # A call that came during the check may be for a later push.
-                if tag.pending_calls == before.pending_calls and not found.is_rate_limited:
+                if tag.pending_calls == before.pending_calls and not tag_check.is_rate_limited:
                     tag.pending_calls = 0
                 tag.checked_at.FromDatetime(began)
                 tag.deferred_service_ids[:] = deferred
                 tag.refusals.clear()
                 tag.refusals.update(refusals)
-                _record(tag, found, interval_of(services), self._now())
+                _record(tag, tag_check, interval_of(services), self._now())
 
         await self._store.update(record)
-        if found.error and found.error != before.error:
-            log.warning("cannot check an image", image=name, reason=found.error)
+        if tag_check.error and tag_check.error != before.error:
+            log.warning("cannot check an image", image=name, reason=tag_check.error)
 
-    async def _roll_out(self, checked: pb.Service, found: TagCheck) -> bool:
+    async def _roll_out(self, checked: pb.Service, tag_check: TagCheck) -> bool:
         """Gives the service the digest if it should have it. Returns False if that has to wait."""
         service = self._store.view.services.get(checked.id)
         if service is None or followed_tag(service.spec) != followed_tag(checked.spec):
             return True
-        if not wants(service, found.digest):
+        if not wants(service, tag_check.digest):
             return True
         # A user who changed the image during the check may have a newer one than was found.
-        if found.image is None or is_busy(service) or digest_of(service.spec) != digest_of(checked.spec):
+        if tag_check.image is None or is_busy(service) or digest_of(service.spec) != digest_of(checked.spec):
             return False
         spec = deepcopy(service.spec)
-        found.image.apply_to(spec.task_template)
-        if found.login:
-            spec.task_template.container_spec.pull_auth = found.login
+        tag_check.image.apply_to(spec.task_template)
+        if tag_check.login:
+            spec.task_template.container_spec.pull_auth = tag_check.login
         request = pb.UpdateServiceRequest(service_id=service.id, version=service.version.index, spec=spec)
         try:
             with acting_as(FOLLOWER):
                 await self._control.update_service(request)
         except (Conflict, NotFound):
             return False
-        log.info("rolling out a new image", service=spec.name, image=found.image.name)
+        log.info("rolling out a new image", service=spec.name, image=tag_check.image.name)
         return True
 
 
-def _note_check(checked: pb.Service, found: TagCheck, transaction: Transaction) -> None:
+def _note_check(checked: pb.Service, tag_check: TagCheck, transaction: Transaction) -> None:
     """Replaces a login that was denied with the one that worked, and ends a hold of a tag that has moved."""
     service = transaction.get(pb.Service, checked.id)
     if service is None or _image_of(service) != _image_of(checked):
         return
     changed = deepcopy(service)
-    if service.spec.task_template.container_spec.pull_auth in found.denied_logins:
-        renew_login(changed, found.login)
-    if found.digest not in service.replaced_digests:
+    if service.spec.task_template.container_spec.pull_auth in tag_check.denied_logins:
+        renew_login(changed, tag_check.login)
+    if tag_check.digest not in service.replaced_digests:
         changed.ClearField("replaced_digests")
     if changed != service:
         transaction.update(changed)
@@ -260,17 +260,17 @@ def _image_of(service: pb.Service) -> str:
     return service.spec.task_template.container_spec.image
 
 
-def _record(tag: pb.FollowedTag, found: TagCheck, interval: timedelta, now: datetime) -> None:
+def _record(tag: pb.FollowedTag, tag_check: TagCheck, interval: timedelta, now: datetime) -> None:
     """Writes a check's result into the tag: its digest, or its error and any backoff."""
-    tag.error = found.error
-    tag.failures = tag.failures + 1 if found.error else 0
+    tag.error = tag_check.error
+    tag.failures = tag.failures + 1 if tag_check.error else 0
     tag.ClearField("backoff_until")
-    if found.is_rate_limited:
+    if tag_check.is_rate_limited:
         backoff = max(BACKOFF_MIN, min(interval, timedelta(minutes=5))) * (1 << min(tag.failures, 16))
-        seconds = min(found.retry_seconds or backoff.total_seconds(), BACKOFF_MAX.total_seconds())
+        seconds = min(tag_check.retry_seconds or backoff.total_seconds(), BACKOFF_MAX.total_seconds())
         tag.backoff_until.FromDatetime(now + timedelta(seconds=seconds))
-    if found.digest and found.digest != tag.digest:
-        tag.digest = found.digest
+    if tag_check.digest and tag_check.digest != tag.digest:
+        tag.digest = tag_check.digest
         tag.found_at.FromDatetime(now)
 
 

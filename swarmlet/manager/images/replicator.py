@@ -69,8 +69,8 @@ class ImageReplicator:
     async def run(self) -> None:
         """Copies pushed images to the nodes that need them, and removes unneeded ones, until cancelled."""
         try:
-            for ended in await first_of(self._copy_loop(), self._cleanup_loop()):
-                ended.result()
+            for done_task in await first_of(self._copy_loop(), self._cleanup_loop()):
+                done_task.result()
         finally:
             await self._jobs.cancel()
 

@@ -135,11 +135,13 @@ def _from_history(view: Tables, service_id: str) -> pb.Dependencies | None:
     The dependencies of all revisions are merged, since an older version's `up --no-deps` recorded none.
     """
     recorded = (dependencies_of(revision.deployment) for revision in view.history.revisions_of(service_id))
-    known = [dependencies for dependencies in recorded if dependencies is not None]
-    if not known:
+    known_dependencies = [dependencies for dependencies in recorded if dependencies is not None]
+    if not known_dependencies:
         return None
-    known[-1].needs[:] = sorted({need for dependencies in known for need in dependencies.needs})
-    return known[-1]
+    known_dependencies[-1].needs[:] = sorted(
+        {need for dependencies in known_dependencies for need in dependencies.needs}
+    )
+    return known_dependencies[-1]
 
 
 @edit

@@ -36,8 +36,8 @@ class Callers:
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
         """Returns the ids of all services, and of removed ones that are still listed as callers."""
-        listed = (entry.service_id for service in view.services for entry in service.callers)
-        return sorted({*(service.id for service in view.services), *listed})
+        caller_ids = (entry.service_id for service in view.services for entry in service.callers)
+        return sorted({*(service.id for service in view.services), *caller_ids})
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         """Plans to update every service that the service with the id `key` calls, or has called."""
@@ -61,9 +61,9 @@ def _plan_caller(view: Tables, caller_id: str, now: datetime, plan: ReconcilePla
     if caller is not None:
         revision = Revision(caller, view.nodes.get)
         for task in list(view.tasks.find("service", caller_id)):
-            if own := _calls_of(task):
+            if task_calls := _calls_of(task):
                 is_outdated = revision.is_outdated(task)
-                for call in own:
+                for call in task_calls:
                     reported = calls[call.service_id]
                     (reported.outdated if is_outdated else reported.current).append(call)
             yield None

@@ -75,24 +75,24 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
         is_confirmed = service.fatal_probe_digest == revision_digest(service.spec)
         yield _store_skips_probe(service, service.skips_probe or is_confirmed)
     if service.spec.no_port_check:
-        known = pb.KnownPorts()
+        known_ports = pb.KnownPorts()
     elif is_verified(service) and not outdated:
-        known = _learn(service, current)
+        known_ports = _learn(service, current)
     else:
-        known = service.known_ports
-    if known != service.known_ports:
-        yield _store_known(service, known)
+        known_ports = service.known_ports
+    if known_ports != service.known_ports:
+        yield _store_known(service, known_ports)
         return
     expected = expected_ports(service, service.spec.endpoint_spec)
     tasks_to_update = current + outdated if expected.is_disabled else current
     routed = target_ports(service.spec.endpoint_spec.routes)
     for task in tasks_to_update:
-        own = expected
+        task_ports = expected
         # Changes of routes replace no task.
         if unrouted := set(target_ports(task.endpoint.spec.routes)).difference(routed):
-            own = deepcopy(expected)
-            own.unrouted.extend(sorted(unrouted))
-        yield _store_expected(task.id, own) if task.expected_ports != own else None
+            task_ports = deepcopy(expected)
+            task_ports.unrouted.extend(sorted(unrouted))
+        yield _store_expected(task.id, task_ports) if task.expected_ports != task_ports else None
 
 
 def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
@@ -106,25 +106,25 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
     replicas = max(len(tasks), service.spec.mode.replicated.replicas, 1)
     if len(observed) < min(replicas, 2) or not all(map(is_running, placed)):
         return service.known_ports
-    known, digest = deepcopy(service.known_ports), revision_digest(service.spec)
-    if known.listening and known.revision_digest != digest and not all(map(is_ready, placed)):
+    known_ports, digest = deepcopy(service.known_ports), revision_digest(service.spec)
+    if known_ports.listening and known_ports.revision_digest != digest and not all(map(is_ready, placed)):
         # A fault of one replica must not make the service forget its ports.
-        return known
-    if known.is_tentative and any(map(is_ready, placed)):
+        return known_ports
+    if known_ports.is_tentative and any(map(is_ready, placed)):
         # The service was scaled up from one replica. Added replicas that never open its port are standbys.
         overdue = (task.status for task in placed if task.status.not_ready.is_overdue)
         closed = {port for status in overdue for port in status.closed_ports.ports}
-        known.listening[:] = [port for port in known.listening if port not in closed]
-    return learn_ports(known, digest, service.spec.endpoint_spec, observed)
+        known_ports.listening[:] = [port for port in known_ports.listening if port not in closed]
+    return learn_ports(known_ports, digest, service.spec.endpoint_spec, observed)
 
 
 @edit
-def _store_known(tx: Transaction, planned: pb.Service, known: pb.KnownPorts) -> None:
-    """Stores `known` as the ports of the service's last good revision, unless the spec has changed since."""
+def _store_known(tx: Transaction, planned: pb.Service, known_ports: pb.KnownPorts) -> None:
+    """Stores the ports of the service's last good revision, unless the spec has changed since."""
     service = tx.get(pb.Service, planned.id)
     if service is not None and service.spec_version == planned.spec_version:
         with tx.edit(service) as changed:
-            changed.known_ports.CopyFrom(known)
+            changed.known_ports.CopyFrom(known_ports)
 
 
 @edit

@@ -31,16 +31,16 @@ from swarmlet.store.tables import Tables
 
 async def find_losses(view: Tables, request: pb.PreviewLossesRequest, now: datetime) -> list[pb.Loss]:
     """Returns what the change would lose or put at risk, each once."""
-    found: dict[str, pb.Loss] = {}
+    losses_by_text: dict[str, pb.Loss] = {}
 
     def steps() -> Iterator[None]:
         for loss in losses_in_steps(view, request, now):
             if loss is not None:
-                found.setdefault(loss.text, loss)
+                losses_by_text.setdefault(loss.text, loss)
             yield
 
     await run_in_slices(steps())
-    return list(found.values())
+    return list(losses_by_text.values())
 
 
 def losses_in_steps(

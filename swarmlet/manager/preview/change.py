@@ -21,20 +21,21 @@ class ProposedChange:
         self.removed_nodes = {node.id: node for node in map(view.nodes.get, request.removed_node_ids) if node}
         self.nodes = {node.id: node for node in request.nodes if view.nodes.get(node.id) is not None}
         """The changed ones, as they would be."""
-        own = self.specs.keys() - request.foreign_service_names
-        known = own | set(request.other_service_names)
-        self.project = known if request.is_project else set()
+        own_names = self.specs.keys() - request.foreign_service_names
+        project_names = own_names | set(request.other_service_names)
+        self.project = project_names if request.is_project else set()
         """The names of the services in the files, if these are a Compose project."""
         self.orphans = {
             service.spec.name: service
             for service in (view.services if request.stack else ())
-            if service.spec.labels.get(STACK_LABEL) == request.stack and service.spec.name not in known
+            if service.spec.labels.get(STACK_LABEL) == request.stack
+            and service.spec.name not in project_names
         }
         """Services of the stack that its files no longer have, whether they are removed or not."""
         self.renamed = {
-            spec.name: former
+            spec.name: predecessor
             for spec in request.specs
-            if view.services.by_name(spec.name) is None and (former := self._predecessor(spec))
+            if view.services.by_name(spec.name) is None and (predecessor := self._predecessor(spec))
         }
         """By the name of a new service, the orphan whose place it takes."""
 
@@ -49,9 +50,9 @@ class ProposedChange:
         A file does not say that a service was renamed: one name goes, and another comes with the same image.
         But the services of an application often share their image, so their mounts and commands count too.
         """
-        found = [orphan for orphan in self.orphans.values() if self._may_replace(spec, orphan.spec)]
+        candidates = [orphan for orphan in self.orphans.values() if self._may_replace(spec, orphan.spec)]
         return max(
-            found,
+            candidates,
             key=lambda orphan: (_has_common_mount(spec, orphan.spec), is_same_program(spec, orphan.spec)),
             default=None,
         )

@@ -38,13 +38,13 @@ def downtimes(view: Tables, request: pb.PreviewLossesRequest) -> Iterator[pb.Los
             continue
         if len(replaced) > 1:
             cause = "all its tasks stop at once"
-            advice = (
+            hint = (
                 f". To avoid that, use --{kind}-parallelism 1 (in a stack: deploy.{kind}_config.parallelism)"
             )
         else:
             cause = "its only task stops before the new one starts"
-            advice = f", because {obstacle}" if obstacle else _start_first_advice(spec, kind)
-        text = f"the {kind} of {spec.name} interrupts {address}: {cause}{advice}"
+            hint = f", because {obstacle}" if obstacle else _start_first_advice(spec, kind)
+        text = f"the {kind} of {spec.name} interrupts {address}: {cause}{hint}"
         yield pb.Loss(kind=pb.LOSS_KIND_DOWNTIME, service=spec.name, text=text)
 
 

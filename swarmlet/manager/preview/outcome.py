@@ -379,18 +379,24 @@ def _may_have_data(outcome: Outcome, tasks: list[pb.Task], owners: Set[str]) -> 
     `owners` are the services that have claimed anonymous volumes.
     """
     yield
-    former = outcome.former
+    former_service = outcome.former
     if written_paths(pb.Task(spec=outcome.spec.task_template)):
         # Even a new service may become the second writer of a path.
         return True
-    if former is None or all(ignores_claims(s.task_template.placement) for s in (former.spec, outcome.spec)):
+    if former_service is None or all(
+        ignores_claims(s.task_template.placement) for s in (former_service.spec, outcome.spec)
+    ):
         return False
-    model = model_task(former, (1, ""))
-    if claimable_names(model) or writable_copies(model.spec.container_spec) or former.spec.name in owners:
+    model = model_task(former_service, (1, ""))
+    if (
+        claimable_names(model)
+        or writable_copies(model.spec.container_spec)
+        or former_service.spec.name in owners
+    ):
         return True
     # The spec names no data. But an image may declare volumes, and an earlier spec may have had some.
     for task in tasks:
-        is_older = task.spec_version.index != former.spec_version.index
+        is_older = task.spec_version.index != former_service.spec_version.index
         if task.status.container_status.unnamed_volumes or (is_older and claimable_names(task)):
             return True
         yield

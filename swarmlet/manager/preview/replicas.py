@@ -20,16 +20,16 @@ from swarmlet.store.volumes import ignores_claims
 def fewer_replicas(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     """Says how many replicas keep running, if each has data of its own and no budget protects them."""
     spec = outcome.spec
-    former = outcome.former
+    former_service = outcome.former
     replicas = spec.mode.replicated.replicas
-    if former is None or former.spec.name != spec.name or outcome.is_removed or replicas < 2:
+    if former_service is None or former_service.spec.name != spec.name or outcome.is_removed or replicas < 2:
         return
     if spec.HasField("disruption_budget") or ignores_claims(spec.task_template.placement):
         return
     if outcome.left_out or not _have_own_data(outcome):
         return
     running = [slot.task for slot in outcome.slots if is_running(slot.task)]
-    revision = Revision.after(former.spec, spec, trial.view.nodes.get)
+    revision = Revision.after(former_service.spec, spec, trial.view.nodes.get)
     if spec.name in trial.change.specs:
         config = spec.rollback_config if trial.change.request.is_rollback else spec.update_config
         is_given = spec.HasField("rollback_config" if trial.change.request.is_rollback else "update_config")

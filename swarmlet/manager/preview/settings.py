@@ -16,7 +16,7 @@ from swarmlet.store.tables import Tables
 
 def of_settings(change: ProposedChange) -> Iterator[pb.Loss]:
     """Yields the change's ended backups, late stop settings, unsent files and shared aliases."""
-    successors = {former.id: change.specs[name] for name, former in change.renamed.items()}
+    successors = {former_service.id: change.specs[name] for name, former_service in change.renamed.items()}
     for service in change.removed.values():
         yield from _ended_backup(service.spec, successors.get(service.id))
     for spec in change.specs.values():
@@ -24,8 +24,8 @@ def of_settings(change: ProposedChange) -> Iterator[pb.Loss]:
         if current is not None:
             yield from _ended_backup(current.spec, spec)
             yield from _late_stop_settings(change.view, current, spec)
-        if STACK_LABEL in spec.labels and (former := current or change.renamed.get(spec.name)):
-            yield from _unsent_files(former.spec, spec)
+        if STACK_LABEL in spec.labels and (former_service := current or change.renamed.get(spec.name)):
+            yield from _unsent_files(former_service.spec, spec)
         yield from _shared_names(change, spec, current)
 
 
@@ -70,8 +70,8 @@ def _shared_names(
     stack = spec.labels.get(STACK_LABEL)
     if not stack:
         return
-    known = set() if current is None else _aliases(view, current.spec)
-    new = _aliases(view, spec) - known
+    current_aliases = set() if current is None else _aliases(view, current.spec)
+    new = _aliases(view, spec) - current_aliases
     for network_id in sorted({network_id for network_id, _ in new}):
         network = (view.networks.get(network_id) or pb.Network()).spec.name
         for other in view.services.find("network", network_id):
@@ -90,9 +90,9 @@ def _shared_names(
 
 def _aliases(view: Tables, spec: pb.ServiceSpec) -> set[tuple[str, str]]:
     """The service's aliases, each with the id of its network."""
-    found = set()
+    aliases = set()
     for attachment in spec.task_template.networks:
         network = view.networks.get(attachment.target) or view.networks.by_name(attachment.target)
         if network is not None:
-            found |= {(network.id, alias.lower()) for alias in attachment.aliases}
-    return found
+            aliases |= {(network.id, alias.lower()) for alias in attachment.aliases}
+    return aliases

@@ -93,9 +93,9 @@ class MemoryRoom:
         growth_max = (sum(node.new_tasks.values()) + booked_tasks) * self._largest_bytes()
         if node.available_bytes - growth_max - size - nominal >= plenty and not has_oom_killed:
             return _ROOMY
-        left = self._available_bytes(account) + (stopping.get(account.id, 0) - 1) * size
-        step = math.floor(STEPS * (1 - (left - nominal) / plenty))
-        return MemoryRank(left < nearly_full_bytes(node.total_bytes), has_oom_killed, max(0, step))
+        free_bytes = self._available_bytes(account) + (stopping.get(account.id, 0) - 1) * size
+        step = math.floor(STEPS * (1 - (free_bytes - nominal) / plenty))
+        return MemoryRank(free_bytes < nearly_full_bytes(node.total_bytes), has_oom_killed, max(0, step))
 
     def _expected_bytes(self, task: pb.Task) -> int:
         """Returns the task's expected memory use, capped at its limit; 0 if unknown or a one-off task."""

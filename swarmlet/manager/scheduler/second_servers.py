@@ -60,8 +60,8 @@ class SecondServers:
         if task.desired_state == pb.TASK_STATE_READY and is_removed:
             # The task may be prepared meanwhile: the orchestrator starts it after those of removed services.
             return False
-        place = self._place_of(other)
-        return self._view.nodes.get(place) is not None and node_id in ("", place)
+        other_node_id = self._place_of(other)
+        return self._view.nodes.get(other_node_id) is not None and node_id in ("", other_node_id)
 
     def _may_come(self, task: pb.Task, node_id: str) -> bool:
         """Whether the task, or the one that restarts it, has yet to be assigned, and may get the node."""

@@ -112,7 +112,7 @@ class Trial:
         Keys that the plans queue are planned too. Yields between steps, so that the caller may pause.
         """
         queue = list(keys)
-        seen = set(queue)
+        planned_keys = set(queue)
         for key in queue:
             plan = controller.plan(self.view, key, self._now)
             for edit in chain(plan.edits, plan.gradual):
@@ -121,9 +121,9 @@ class Trial:
                     edit(transaction)
                     self._apply(transaction)
                 yield
-            others = [other for other in dict.fromkeys(plan.others) if other not in seen]
+            others = [other for other in dict.fromkeys(plan.others) if other not in planned_keys]
             queue += others
-            seen.update(others)
+            planned_keys.update(others)
             yield
 
     def schedule(self) -> Iterator[None]:
@@ -233,8 +233,8 @@ class _PlacementTrial(Trial):
         """Records in `unplaced` how many of the service's tasks have found no node, by reason."""
         tasks = list(filter(is_desired, self.view.tasks.find("service", service.id)))
         reasons = Counter(task.status.err for task in tasks if task.status.state == pb.TASK_STATE_PENDING)
-        found = self.unplaced[service.spec.name]
-        found += (
+        unplaced_tasks = self.unplaced[service.spec.name]
+        unplaced_tasks += (
             pb.UnplacedTasks(tasks=number, reason=reason)
             for reason, number in reasons.most_common()
             if reason
@@ -244,4 +244,4 @@ class _PlacementTrial(Trial):
             for node in self.view.nodes:
                 pipeline.passes(NodeInfo(node, ()))
                 yield
-            found.append(pb.UnplacedTasks(reason=pipeline.explain()[0]))
+            unplaced_tasks.append(pb.UnplacedTasks(reason=pipeline.explain()[0]))

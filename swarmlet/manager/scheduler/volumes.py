@@ -235,10 +235,10 @@ class Bindings:
                 self._located[key, task.service_id] = self._locate(key, task, released_id)
             except _Undecided as error:
                 self._located[key, task.service_id] = error
-        found = self._located[key, task.service_id]
-        if isinstance(found, _Undecided):
-            raise _Undecided(str(found))
-        return found
+        location = self._located[key, task.service_id]
+        if isinstance(location, _Undecided):
+            raise _Undecided(str(location))
+        return location
 
     def _locate(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
         """Returns the node that has the data of an unclaimed volume; empty if the volume is new.

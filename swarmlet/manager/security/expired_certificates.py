@@ -65,16 +65,16 @@ class _ExpiryCheck:
 
     def grace_for(self, node: pb.Node) -> timedelta | None:
         """Returns how much longer the node may renew an expired certificate; None if that is not decided."""
-        left = grace_left(node)
+        remaining_grace = grace_left(node)
         if not has_expired(node, self.now):
             # A refusal stays: otherwise a boot in 1970 would lift it.
-            return left
+            return remaining_grace
         is_seen_passing = self.running_since is not None and not has_expired(node, self.running_since)
         if is_seen_passing or self._was_refused_by_older_leader(node):
             return _ZERO
-        if left is None:
+        if remaining_grace is None:
             return self.grace if self.running_since is None else _ZERO
-        return max(left - self.spent, _ZERO)
+        return max(remaining_grace - self.spent, _ZERO)
 
     def _was_refused_by_older_leader(self, node: pb.Node) -> bool:
         """Whether a leader up to 0.6 has marked the node as expired, and no grace period remains.
@@ -90,7 +90,7 @@ class _ExpiryCheck:
     def save(self, node_id: str, transaction: Transaction) -> None:
         """Stores the node's remaining grace period, if it has changed."""
         node = transaction.get(pb.Node, node_id)
-        left = None if node is None else self.grace_for(node)
-        if node is not None and left is not None and left != grace_left(node):
+        remaining_grace = None if node is None else self.grace_for(node)
+        if node is not None and remaining_grace is not None and remaining_grace != grace_left(node):
             with transaction.edit(node) as changed:
-                set_grace(changed, left)
+                set_grace(changed, remaining_grace)

@@ -49,13 +49,13 @@ def rotated(
     keys: pb.OverlayKeys, now: datetime, random_bytes: Callable[[int], bytes] = os.urandom
 ) -> pb.OverlayKeys:
     """The keys after the next rotation, or the first ones if there are none. Does not change `keys`."""
-    kept = list(keys.keys)[1 - KEYS_MAX :]
-    clock = kept[-1].clock if kept else 0
-    for _ in range(1 if kept else KEYS_MAX - 1):
+    kept_keys = list(keys.keys)[1 - KEYS_MAX :]
+    clock = kept_keys[-1].clock if kept_keys else 0
+    for _ in range(1 if kept_keys else KEYS_MAX - 1):
         clock += 1
-        kept.append(pb.OverlayKey(clock=clock, secret=random_bytes(SECRET_BYTES)))
+        kept_keys.append(pb.OverlayKey(clock=clock, secret=random_bytes(SECRET_BYTES)))
     # The last one is for later: not every node has it yet.
-    changed = pb.OverlayKeys(keys=kept, primary=kept[-2].clock)
+    changed = pb.OverlayKeys(keys=kept_keys, primary=kept_keys[-2].clock)
     changed.rotated_at.FromDatetime(now)
     return changed
 

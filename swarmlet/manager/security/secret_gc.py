@@ -35,8 +35,8 @@ class SecretGarbageCollector:
                 return _references(change.old)
             case pb.Task() as task if change.new is None or not is_desired(task):
                 return _references(change.old)
-            case pb.Secret() | pb.Config() as found if change.new is not None and found.replaced_by:
-                return [(kind_of(found), found.id)]
+            case pb.Secret() | pb.Config() as payload if change.new is not None and payload.replaced_by:
+                return [(kind_of(payload), payload.id)]
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
@@ -69,25 +69,25 @@ def _sweep(view: Tables) -> Iterator[Edit | None]:
 
 @edit
 def _delete_if_unused(tx: Transaction, kind: str, object_id: str) -> None:
-    found = _unused(tx.view, kind, object_id)
-    if found is not None:
-        tx.delete(type(found), object_id)
+    payload = _unused(tx.view, kind, object_id)
+    if payload is not None:
+        tx.delete(type(payload), object_id)
 
 
 def _unused(view: Tables, kind: str, object_id: str) -> Any:
     """Returns the object if it is an earlier or removed version that need not be kept; else None."""
-    found = view.table_of_kind(kind).get(object_id)
-    if found is None or not found.replaced_by:
+    payload = view.table_of_kind(kind).get(object_id)
+    if payload is None or not payload.replaced_by:
         return None
-    is_needed = is_in_use if is_removed(found) else is_referenced
-    return None if is_needed(view, (kind, object_id)) else found
+    is_needed = is_in_use if is_removed(payload) else is_referenced
+    return None if is_needed(view, (kind, object_id)) else payload
 
 
 def _references(user: object) -> set[Key]:
     """Returns the secrets and configs that a service or a task keeps."""
-    found: Iterable[Reference] = ()
+    used_references: Iterable[Reference] = ()
     if isinstance(user, pb.Service):
-        found = stored_references(user)
+        used_references = stored_references(user)
     elif isinstance(user, pb.Task) and is_desired(user):
-        found = references(user.spec)
-    return {reference for reference in found if reference[0] in ("secret", "config")}
+        used_references = references(user.spec)
+    return {reference for reference in used_references if reference[0] in ("secret", "config")}

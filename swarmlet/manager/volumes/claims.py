@@ -318,17 +318,17 @@ def _follow_rejoined_host(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
 
 
 @edit
-def _claim(tx: Transaction, key: VolumeKey, seen: pb.VolumeClaim | None, node_id: str) -> None:
+def _claim(tx: Transaction, key: VolumeKey, planned_claim: pb.VolumeClaim | None, node_id: str) -> None:
     """Claims the volume for the node, unless a user or the scheduler has changed the claim meanwhile."""
     node = tx.get(pb.Node, node_id)
-    if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == seen:
+    if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == planned_claim:
         write_claim(tx, key, node, has_data=True)
 
 
 @edit
-def _end_eviction(tx: Transaction, seen: pb.VolumeClaim) -> None:
-    claim = tx.get(pb.VolumeClaim, seen.id)
-    if claim is not None and claim.spec == seen.spec:
+def _end_eviction(tx: Transaction, planned_claim: pb.VolumeClaim) -> None:
+    claim = tx.get(pb.VolumeClaim, planned_claim.id)
+    if claim is not None and claim.spec == planned_claim.spec:
         with tx.edit(claim) as changed:
             changed.evicts_tasks = False
 
@@ -367,14 +367,14 @@ def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
 
 
 @edit
-def _rename_host(tx: Transaction, seen: pb.VolumeClaim, hostname: str) -> None:
+def _rename_host(tx: Transaction, planned_claim: pb.VolumeClaim, hostname: str) -> None:
     """Stores the claimed node's new name, by which the claim finds that host if it joins again."""
-    if tx.get(pb.VolumeClaim, seen.id) == seen:
-        with tx.edit(seen) as changed:
+    if tx.get(pb.VolumeClaim, planned_claim.id) == planned_claim:
+        with tx.edit(planned_claim) as changed:
             changed.spec.hostname = hostname
 
 
 @edit
-def _remove_if_unchanged(tx: Transaction, seen: pb.VolumeClaim) -> None:
-    if tx.get(pb.VolumeClaim, seen.id) == seen:
-        tx.delete(pb.VolumeClaim, seen.id)
+def _remove_if_unchanged(tx: Transaction, planned_claim: pb.VolumeClaim) -> None:
+    if tx.get(pb.VolumeClaim, planned_claim.id) == planned_claim:
+        tx.delete(pb.VolumeClaim, planned_claim.id)

@@ -62,9 +62,9 @@ def _calls(view: Tables, claim: pb.VolumeClaim) -> Iterator[tuple[str, pb.Volume
         # Until the claimed node has the volume, nothing has superseded the former node's data.
         return
     for pending in claim.pending_marks:
-        for former in nodes_of_pending(view, pending):
-            if can_mark(former) and not _needs_no_mark(former, pending.mark):
-                yield former.id, pb.VolumeCall(name=name, mark=pending.mark)
+        for former_node in nodes_of_pending(view, pending):
+            if can_mark(former_node) and not _needs_no_mark(former_node, pending.mark):
+                yield former_node.id, pb.VolumeCall(name=name, mark=pending.mark)
 
 
 def _is_set(view: Tables, pending: pb.PendingVolumeMark) -> bool:

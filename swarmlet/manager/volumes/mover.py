@@ -112,8 +112,8 @@ class _Move:
 
     async def run(self) -> None:
         try:
-            for ended in await first_of(self._prepare_with_retries(), self._report()):
-                ended.result()
+            for done_task in await first_of(self._prepare_with_retries(), self._report()):
+                done_task.result()
             await self._store.update(self._finish)
             log.info("volume moved", volume=self._names, node=self._store.view.hostname(self._target))
             for volume in self._volumes if self._is_restore else ():
@@ -200,8 +200,8 @@ class _Move:
         inputs = InputPipe()
         checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         reading = self._read(volume, inputs, checksum)
-        for ended in await first_of(reading, self._write(volume, inputs, checksum)):
-            ended.result()
+        for done_task in await first_of(reading, self._write(volume, inputs, checksum)):
+            done_task.result()
 
     def _users(self) -> list[pb.Task]:
         """Returns the tasks that have yet to end, on any node: what they wrote from now on would be lost.

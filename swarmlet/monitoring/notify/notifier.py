@@ -118,8 +118,8 @@ class _Notifier:
         stored = self._cluster.notifications
         entries = self._tracker.updated(stored.problems, feed.problems, self._now().timestamp())
         outages = list(self._outages)
-        known = {(entry.kind, entry.id) for entry in entries}
-        entries[:0] = [new for new in map(_entry_of, outages) if (new.kind, new.id) not in known]
+        stored_keys = {(entry.kind, entry.id) for entry in entries}
+        entries[:0] = [new for new in map(_entry_of, outages) if (new.kind, new.id) not in stored_keys]
         await self._store(entries, stored.error)
         for outage in outages:
             self._outages.remove(outage)

@@ -57,20 +57,20 @@ class Tracker:
         """Returns the stored entries updated with the current problems. Those to be posted are pending."""
         entries = {(entry.kind, entry.id): deepcopy(entry) for entry in stored}
         # The worst comes first, and counts.
-        listed: dict[Key, Problem] = {}
+        problems_by_key: dict[Key, Problem] = {}
         for problem in problems:
-            listed.setdefault((problem.kind, problem.id), problem)
+            problems_by_key.setdefault((problem.kind, problem.id), problem)
         # A problem that has become another's consequence is no news by itself, but it is not resolved.
         with_effects = [*problems, *(effect for problem in problems for effect in problem.consequences)]
         present = {(problem.kind, problem.id) for problem in with_effects}
         critical = {(problem.kind, problem.id) for problem in with_effects if problem.severity == CRITICAL}
-        causes = {key: _cause_ids(problem) for key, problem in listed.items()}
+        causes = {key: _cause_ids(problem) for key, problem in problems_by_key.items()}
         self._problems.note(present, now, remembered=entries)
-        self._listed.note(listed, now)
+        self._listed.note(problems_by_key, now)
         self._critical.note(critical, now, remembered=entries)
         self._causes.note([(key, cause) for key in causes for cause in causes[key]], now)
         room = PENDING_MAX - sum(entry.is_pending for entry in entries.values())
-        for key, problem in listed.items():
+        for key, problem in problems_by_key.items():
             has_room = room > 0 and (key in entries or len(entries) < PROBLEMS_MAX)
             if has_room and self._listed.has_lasted(key, now):
                 entry = entries.setdefault(key, pb.NotifiedProblem(kind=problem.kind, id=problem.id))

@@ -77,8 +77,12 @@ class BackupProblems:
         for job in () if self._is_paused else self._jobs.values():
             is_overdue = job.is_overdue(datetime.fromtimestamp(now, UTC))
             if job.status.error or is_overdue:
-                own = of_services.get(job.key)
-                follows = own.follows if own is not None and own.severity == CRITICAL else {}
+                service_problem = of_services.get(job.key)
+                follows = (
+                    service_problem.follows
+                    if service_problem is not None and service_problem.severity == CRITICAL
+                    else {}
+                )
                 yield replace(_problem(job, is_overdue=is_overdue), follows=follows)
         # Only in a swarm with a repository: others may be backed up in another way.
         if STATE in self._jobs:

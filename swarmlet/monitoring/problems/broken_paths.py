@@ -30,7 +30,7 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
     ]
     directions = {(report.reporter_id, report.node_id) for report in reports}
     confirmed = {one for one, other in directions if (other, one) in directions}
-    found = list(cuts(report for report in reports if report.node_id in confirmed))
+    confirmed_cuts = list(cuts(report for report in reports if report.node_id in confirmed))
     protocols = {False: f"UDP port {vxlan_port}", True: "IP protocol 50 (ESP)"}
 
     def names(node_ids: Iterable[str]) -> str:
@@ -51,7 +51,7 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
         )
     for encrypted, protocol in protocols.items():
         hint = "" if encrypted else vmware_hint(vxlan_port)
-        of_kind = [cut for cut in found if cut.encrypted == encrypted]
+        of_kind = [cut for cut in confirmed_cuts if cut.encrypted == encrypted]
         groups: list[Sequence[Cut]] = [[cut] for cut in of_kind if cut.is_at_fault]
         groups.append([cut for cut in of_kind if not cut.is_at_fault])
         for group in filter(None, groups):

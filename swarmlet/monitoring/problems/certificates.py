@@ -17,11 +17,11 @@ def certificate_problem(certificate: Row, now: float) -> Problem | None:
     name, error, not_after = certificate["name"], certificate["error"], certificate["notAfter"]
 
     def problem(severity: str, title: str, since: float) -> Problem:
-        advice = f'The leader keeps trying. "swarmlet certificate renew {name}" tries at once.'
+        remedy = f'The leader keeps trying. "swarmlet certificate renew {name}" tries at once.'
         if certificate["source"] == "user":
-            advice = 'Replace it with "swarmlet certificate add".'
+            remedy = 'Replace it with "swarmlet certificate add".'
         return Problem(
-            severity, "certificate", certificate["id"], title, error, since, advice, cause_id=title
+            severity, "certificate", certificate["id"], title, error, since, remedy, cause_id=title
         )
 
     if not certificate["inUse"]:

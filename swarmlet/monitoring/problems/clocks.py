@@ -27,8 +27,8 @@ def clock_problems(nodes: Collection[Row], standing: Row, now: float) -> Iterato
             f"The clock of {name} is {describe_offset(by)} that of the leader{leader}."
             for name, by in apart.items()
         ]
-        advice = f'{SET_CLOCK_ADVICE} "timedatectl set-ntp true" keeps it right.'
-        yield Problem(WARNING, "node", "clocks", "The nodes' clocks differ", _listed(lines), advice=advice)
+        remedy = f'{SET_CLOCK_ADVICE} "timedatectl set-ntp true" keeps it right.'
+        yield Problem(WARNING, "node", "clocks", "The nodes' clocks differ", _listed(lines), advice=remedy)
     if invalid := {node["name"]: dates for node in ready if (dates := _invalid_dates(node, now))}:
         whose = (
             f"certificate of node {min(invalid)}"
@@ -36,13 +36,13 @@ def clock_problems(nodes: Collection[Row], standing: Row, now: float) -> Iterato
             else f"certificates of {len(invalid)} nodes"
         )
         lines = [f"The certificate of {name} {dates}." for name, dates in invalid.items()]
-        advice = (
+        remedy = (
             f"{_describe_own_clock(standing, now)} If that is wrong, set it. Otherwise restart no daemon "
             "until this problem is gone. A node renews its certificate over its open session, or logs why it "
             "cannot."
         )
         title = f"The {whose} will fail at the next restart"
-        yield Problem(WARNING, "node", "certificates", title, _listed(lines), advice=advice)
+        yield Problem(WARNING, "node", "certificates", title, _listed(lines), advice=remedy)
 
 
 def with_dates(problem: Problem, node: Row, standing: Row, now: float) -> Problem:

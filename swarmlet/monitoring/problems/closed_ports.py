@@ -13,7 +13,7 @@ _ADVICE = "Make the program listen on 0.0.0.0, or correct the route's port."
 
 
 def with_closed_ports(
-    found: Problem | None, service: Row, tasks: Collection[Row], now: float
+    other_problem: Problem | None, service: Row, tasks: Collection[Row], now: float
 ) -> Problem | None:
     """Adds closed ports to the reason of the service's problem.
 
@@ -21,20 +21,30 @@ def with_closed_ports(
     """
     not_ready = _not_ready_problem(service, tasks, now)
     # The news of a past rollback must not hide a present fault.
-    if not_ready is not None and (found is None or found.cause_id.startswith("rollback ")):
+    if not_ready is not None and (other_problem is None or other_problem.cause_id.startswith("rollback ")):
         return not_ready
-    if not_ready is not None and found is not None:
+    if not_ready is not None and other_problem is not None:
         lines = [
-            line for line in not_ready.reason.splitlines() if line.partition(": ")[2] not in found.reason
+            line
+            for line in not_ready.reason.splitlines()
+            if line.partition(": ")[2] not in other_problem.reason
         ]
-        severity = CRITICAL if not_ready.severity == CRITICAL else found.severity
-        return replace(found, severity=severity, reason="\n".join([found.reason, *lines]).strip())
+        severity = CRITICAL if not_ready.severity == CRITICAL else other_problem.severity
+        return replace(
+            other_problem, severity=severity, reason="\n".join([other_problem.reason, *lines]).strip()
+        )
     closed = [task for task in tasks if "closedPorts" in task and task["desired"] == "running"]
-    if found is not None:
+    if other_problem is not None:
         reason = next((task["closedPorts"] for task in closed), "")
-        if reason and found.reason == LATE_REASON:
-            return replace(found, reason=reason, advice=_ADVICE, cause_id="ports", evidence=None, group=None)
-        return found if reason in found.reason else replace(found, reason=f"{found.reason}\n{reason}".strip())
+        if reason and other_problem.reason == LATE_REASON:
+            return replace(
+                other_problem, reason=reason, advice=_ADVICE, cause_id="ports", evidence=None, group=None
+            )
+        return (
+            other_problem
+            if reason in other_problem.reason
+            else replace(other_problem, reason=f"{other_problem.reason}\n{reason}".strip())
+        )
     task = next((task for task in closed if task["state"] == "running" and "notReady" not in task), None)
     if task is None:
         return None
@@ -57,17 +67,17 @@ def _not_ready_problem(service: Row, tasks: Collection[Row], now: float) -> Prob
     reasons = sorted(
         (f"{name}.{task.get('slot') or task['node']}", task["notReady"]["reason"]) for task in late
     )
-    advice = (
+    remedy = (
         f'See "swarmlet service logs {name}"; "swarmlet service restart {name}" replaces its tasks. '
         f'If this is intended, as in a standby, run "swarmlet service update --no-port-check {name}".'
     )
     if all(reason == FAILS_HEALTH_CHECK for _, reason in reasons):
         title = f"{name} has {ready} of {len(running)} ready"
-        advice = (
+        remedy = (
             f'"swarmlet service ps --no-trunc {name}" shows what the check has printed. '
             "Unhealthy tasks are replaced one at a time."
         )
     since = min(task["notReady"]["since"] for task in late)
     reason = format_failures(together(reasons))
     severity = WARNING if ready else CRITICAL
-    return Problem(severity, "service", service["id"], title, reason, since, advice, cause_id="ports")
+    return Problem(severity, "service", service["id"], title, reason, since, remedy, cause_id="ports")

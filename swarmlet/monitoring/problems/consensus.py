@@ -41,16 +41,16 @@ def consensus_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Prob
             yield _slow_disk_problem(disk, names[disk["id"]])
     if leaders := standing.get("silentLeaders"):
         counts = Counter(names.get(node_id, node_id) for node_id in leaders)
-        listed = ", ".join(f"{name} ({count})" for name, count in counts.most_common())
-        advice = election_timeout_advice(standing["electionTimeout"])
+        counts_text = ", ".join(f"{name} ({count})" for name, count in counts.most_common())
+        timeout_hint = election_timeout_advice(standing["electionTimeout"])
         yield Problem(
             WARNING,
             "manager",
             "elections",
             "The managers keep electing new leaders",
-            f"In the last 10 minutes a leader fell silent {len(leaders)} times: {listed}. "
+            f"In the last 10 minutes a leader fell silent {len(leaders)} times: {counts_text}. "
             "Changes wait during each election. Services keep running.",
-            advice=f"Check the network and the load of these hosts{advice}.",
+            advice=f"Check the network and the load of these hosts{timeout_hint}.",
             follows=dict.fromkeys(leaders, Fault.MEMORY),
         )
 

@@ -144,8 +144,8 @@ class Problem:
 
     def row(self) -> Row:
         """Returns the non-empty fields that the dashboard shows, with consequences and members as rows."""
-        shown = ("severity", "kind", "id", "title", "reason", "since", "advice", "facts")
-        row = {key: getattr(self, key) for key in shown}
+        field_names = ("severity", "kind", "id", "title", "reason", "since", "advice", "facts")
+        row = {key: getattr(self, key) for key in field_names}
         row["consequences"] = [effect.row() for effect in self.consequences]
         row["members"] = [member.row() for member in self.members]
         return {key: value for key, value in row.items() if value}
@@ -179,7 +179,7 @@ def service_problem(
     data_advice = f"{_SILENT_ADVICE} {_RESTORE_ADVICE}" if service["hasBackup"] else _SILENT_ADVICE
     stalled = {task for task in waits if rolling and now >= task.wait.stalled_at}
 
-    def problem(severity: str, title: str, since: float, reason: str, advice: str = "") -> Problem:
+    def problem(severity: str, title: str, since: float, reason: str, remedy: str = "") -> Problem:
         reported = [reason] if reason else []
         if health.reason and health.reason not in reason:
             reported.append(health.reason)
@@ -197,7 +197,7 @@ def service_problem(
             title,
             "\n".join(reported) or _silent_reason(health),
             since,
-            (advice or task_advice(name, health)) + undo,
+            (remedy or task_advice(name, health)) + undo,
             facts={"undo": is_undoable, "task": health.reason_task},
             advice_as_consequence=data_advice if health.waits_for_data else "",
             cause_id=health.reason_state or "late",
@@ -205,8 +205,8 @@ def service_problem(
         )
 
     def rollback_problem(title: str, since: float, reason: str, more_advice: str = "") -> Problem:
-        found = problem(WARNING, title, since, reason, deploy_advice + more_advice)
-        return replace(found, cause_id=f"rollback {update['started']}", evidence=None)
+        update_problem = problem(WARNING, title, since, reason, deploy_advice + more_advice)
+        return replace(update_problem, cause_id=f"rollback {update['started']}", evidence=None)
 
     # Older leaders do not store when an update has failed.
     failed_at = max(update["failed"], update["started"])
@@ -221,8 +221,10 @@ def service_problem(
         title = f"The {what} of {name} is paused, {count}"
         reason = _describe_failure(service["image"], update["message"])
         override = f" {advise_no_check(name)}" if update["failedPortCheck"] else ""
-        found = problem(severity, title, failed_at, reason, deploy_advice + override)
-        return replace(found, cause_id=f"{update['state']} {update['started']}", evidence=Evidence.FAILED)
+        update_problem = problem(severity, title, failed_at, reason, deploy_advice + override)
+        return replace(
+            update_problem, cause_id=f"{update['state']} {update['started']}", evidence=Evidence.FAILED
+        )
     if update.get("stage") == "pre_start" and not health.running and not health.starting:
         # A first deployment: its tasks are not due yet.
         return None
@@ -233,20 +235,24 @@ def service_problem(
     if health.is_short and (has_failed or is_late):
         outage = f"Whether {name} still runs is not known" if health.lost else f"{name} does not run"
         title = outage if is_down else f"{name} has {count}"
-        found = problem(severity, title, health.short_since or service["updated"], blamed)
+        update_problem = problem(severity, title, health.short_since or service["updated"], blamed)
         # A rollback is a decision about one service.
-        return found if is_undoable or blamed else replace(found, name=name, group=_group_of(health))
+        return (
+            update_problem
+            if is_undoable or blamed
+            else replace(update_problem, name=name, group=_group_of(health))
+        )
     if health.failed and (update["state"] == "updating" or health.failed >= _FAILURES_MIN):
         what = "The update of " if update["state"] == "updating" else ""
-        advice = f"{task_advice(name, health)} {_FAILURES_NOTE}"
-        return problem(severity, f"{what}{name} keeps failing, {count}", health.failing_since, blamed, advice)
+        remedy = f"{task_advice(name, health)} {_FAILURES_NOTE}"
+        return problem(severity, f"{what}{name} keeps failing, {count}", health.failing_since, blamed, remedy)
     if budget["isStalled"] or stalled:
         title = f"The {rolling} of {name} is stalled" if rolling else f"A task of {name} cannot be stopped"
-        advice = f'To go on anyway, run "{budget["remedy"]}".' if budget["isStalled"] else ""
+        remedy = f'To go on anyway, run "{budget["remedy"]}".' if budget["isStalled"] else ""
         # Storing the wait for a budget has changed the service.
         since = min((task.wait.stalled_at for task in stalled), default=service["updated"])
-        found = problem(WARNING, f"{title}, {count}", since, "", advice)
-        return replace(found, cause_id=f"stalled {update['started']}", evidence=None)
+        update_problem = problem(WARNING, f"{title}, {count}", since, "", remedy)
+        return replace(update_problem, cause_id=f"stalled {update['started']}", evidence=None)
     if service["undo"] and not update["failure"]:
         # A user's own rollback is no problem. Early releases store no failure, but leave no previous spec.
         return None
@@ -272,15 +278,15 @@ def _deploy_advice(service: Row, health: Health) -> str:
 
 def _group_of(health: Health) -> Group:
     """Returns the group of a service that lacks tasks."""
-    advice = task_advice("SERVICE", replace(health, dependency=""))
+    remedy = task_advice("SERVICE", replace(health, dependency=""))
     if health.waits_for_data:
-        return Group("services wait for their data", advice)
+        return Group("services wait for their data", remedy)
     if health.unplaced and health.reason_state == "pending":
         need = "an address" if NO_ADDRESSES in health.reason else "a node"
-        return Group(f"services wait for {need}", advice, health.reason)
+        return Group(f"services wait for {need}", remedy, health.reason)
     if health.starting and not health.given_up and (health.was_interrupted or not health.reason):
         return Group("services are starting", task_advice("SERVICE", Health()))
-    return Group("services lack tasks", advice, health.reason)
+    return Group("services lack tasks", remedy, health.reason)
 
 
 def _silent_reason(health: Health) -> str:
@@ -340,11 +346,11 @@ def opened_path_problem(service: Row) -> Problem | None:
     if not update["opened"]:
         return None
     title = f"The rollback of {service['name']} has opened a path to everybody"
-    advice = (
+    remedy = (
         'Deploy a version that works, or give the route its rules with "swarmlet service update --route-add".'
     )
     return Problem(
-        CRITICAL, "route", service["id"], title, "\n".join(update["opened"]), update["started"], advice
+        CRITICAL, "route", service["id"], title, "\n".join(update["opened"]), update["started"], remedy
     )
 
 
@@ -362,14 +368,14 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
     is_planned = is_down and node["availability"] == "drain"
     state = "down" if is_down else "not responding"
     title = f"Node {node['name']} is {state}"
-    reason, advice = node["message"], "Correct that on the host."
+    reason, remedy = node["message"], "Correct that on the host."
     if node["downCause"] in ("none", "heartbeat-failure"):
         reason = "Its daemon does not respond: the host, its network or the daemon is down."
     if node["downCause"] in ("none", "heartbeat-failure", "not-restarted"):
-        advice = 'Start the host, or check its network and "systemctl status swarmlet" there.'
+        remedy = 'Start the host, or check its network and "systemctl status swarmlet" there.'
     if node["downCause"] == "certificate-expired":
         role = node["role"]
-        advice = f'Correct that with the command that "swarmlet swarm join-token {role}" prints.'
+        remedy = f'Correct that with the command that "swarmlet swarm join-token {role}" prints.'
     return Problem(
         CRITICAL if is_down and not is_planned else WARNING,
         "node",
@@ -377,13 +383,13 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         title,
         reason,
         node["since"],
-        f"{advice} If it is gone for good, {REPLACE_ADVICE.replace('NODE', node['name'])}.",
+        f"{remedy} If it is gone for good, {REPLACE_ADVICE.replace('NODE', node['name'])}.",
         facts={"tasks": tasks},
         cause_id="silent" if node["isSilent"] else "not_ready",
         blames={node["id"]: Fault.DOWN},
         is_planned=is_planned,
         name=node["name"],
-        group=Group(f"nodes are {state}", f"{advice} If one is gone for good, {REPLACE_ADVICE}.", reason),
+        group=Group(f"nodes are {state}", f"{remedy} If one is gone for good, {REPLACE_ADVICE}.", reason),
     )
 
 

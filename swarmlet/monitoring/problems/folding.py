@@ -32,28 +32,28 @@ def folded(problems: Collection[Problem]) -> list[Problem]:
         for node_id in problem.blames:
             blaming[node_id].append(problem)
     consequences: defaultdict[tuple[str, str], list[Problem]] = defaultdict(list)
-    listed = []
+    top_problems = []
     for problem in problems:
         causes = [
             next((cause for cause in blaming.get(node_id, ()) if cause.blames[node_id] & faults), None)
             for node_id, faults in problem.follows.items()
         ]
         if problem.blames or not causes or None in causes:
-            listed.append(problem)
+            top_problems.append(problem)
             continue
         for key in {(cause.kind, cause.id) for cause in causes if cause is not None}:
             consequences[key].append(_as_consequence(problem))
     return sorted_problems(
-        _with_consequences(cause, consequences.get((cause.kind, cause.id), ())) for cause in listed
+        _with_consequences(cause, consequences.get((cause.kind, cause.id), ())) for cause in top_problems
     )
 
 
 def _as_consequence(problem: Problem) -> Problem:
     """Takes the problem's own remedies away, such as a rollback: that of its cause is the one to follow."""
     facts = {**problem.facts, "undo": False} if problem.facts else {}
-    advice = problem.advice_as_consequence
-    group = problem.group._replace(advice=advice) if problem.group else None
-    return replace(problem, advice=advice, facts=facts, group=group)
+    remedy = problem.advice_as_consequence
+    group = problem.group._replace(advice=remedy) if problem.group else None
+    return replace(problem, advice=remedy, facts=facts, group=group)
 
 
 def _with_consequences(cause: Problem, consequences: Collection[Problem]) -> Problem:

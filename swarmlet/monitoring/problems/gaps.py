@@ -39,7 +39,7 @@ def gap_problem(nodes: Collection[Row], now: float, heartbeat_seconds: float = 0
     title = f"Node {names[0]} keeps" if len(names) == 1 else f"{len(names)} nodes keep"
     link = "its link" if len(names) == 1 else "their links and the leader's"
     period_seconds = math.ceil(max(longest.values()) / _COVERING_PERIODS)
-    advice = (
+    remedy = (
         f"Check {link}, and whether a server pauses, as for a snapshot. To sit out such gaps, run "
         f'"swarmlet swarm update --dispatcher-heartbeat {period_seconds}s"; a lost node is then replaced '
         f"after {3 * period_seconds} s. That does not help if the gaps were power losses or reboots."
@@ -49,7 +49,7 @@ def gap_problem(nodes: Collection[Row], now: float, heartbeat_seconds: float = 0
     title = f"{title} falling silent"
     reason = "\n".join(lines)
     return Problem(
-        WARNING, "node", "gaps", title, reason, since, advice, follows=follows, advice_as_consequence=advice
+        WARNING, "node", "gaps", title, reason, since, remedy, follows=follows, advice_as_consequence=remedy
     )
 
 

@@ -13,8 +13,8 @@ def image_problems(services: Iterable[Row], tags: Iterable[Row]) -> Iterator[Pro
     """Yields a problem for each service that follows a tag, but cannot get that tag's new images."""
     by_name = {tag["name"]: tag for tag in tags}
     for service in services:
-        if (tag := by_name.get(service["follows"])) is not None and (found := _problem(service, tag)):
-            yield found
+        if (tag := by_name.get(service["follows"])) is not None and (tag_problem := _problem(service, tag)):
+            yield tag_problem
 
 
 def mixed_builds_problem(service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row]) -> Problem | None:
@@ -31,13 +31,13 @@ def mixed_builds_problem(service: Row, tasks: Iterable[Row], nodes: Mapping[str,
     if builds is None:
         return None
     name, image = service["name"], service["image"]
-    listed = first_few(sorted(f"one in {first_few(sorted(places))}" for places in builds.values()))
+    builds_text = first_few(sorted(f"one in {first_few(sorted(places))}" for places in builds.values()))
     return Problem(
         WARNING,
         "image",
         service["id"],
         f"The replicas of {name} run different builds",
-        f"Image {image} is not pinned to a digest, and {len(builds)} builds of it run: {listed}.",
+        f"Image {image} is not pinned to a digest, and {len(builds)} builds of it run: {builds_text}.",
         advice=f'Run "swarmlet image push {image}" where the right build is, and deploy the name that it '
         f'prints. If all nodes have the right build, run "swarmlet service restart {name}".',
         cause_id="mixed-builds",
@@ -48,17 +48,17 @@ def _problem(service: Row, tag: Row) -> Problem | None:
     """Returns a problem if the followed tag's image awaits promotion, cannot be checked, or was refused."""
     name, update = service["name"], service["update"]
 
-    def problem(title: str, reason: str, advice: str, since: float = 0) -> Problem:
-        return Problem(WARNING, "image", service["id"], title, reason, since, advice, cause_id=title)
+    def problem(title: str, reason: str, remedy: str, since: float = 0) -> Problem:
+        return Problem(WARNING, "image", service["id"], title, reason, since, remedy, cause_id=title)
 
     if update["state"] == "held" and not service["canaryWaits"] and service["image"] != service["before"]:
         reason = f"{service['image']}: {update['message']}. Later images of {tag['name']} wait until then."
-        advice = f'Run "swarmlet service promote {name}", or "swarmlet service rollback {name}".'
-        return problem(f"A new image of {name} waits to be promoted", reason, advice, update["started"])
+        remedy = f'Run "swarmlet service promote {name}", or "swarmlet service rollback {name}".'
+        return problem(f"A new image of {name} waits to be promoted", reason, remedy, update["started"])
     if tag["error"]:
-        advice = "Check the image's name, the registry and the service's login. The leader keeps trying."
-        return problem(f"The image of {name} cannot be checked", f"{tag['name']}: {tag['error']}", advice)
+        remedy = "Check the image's name, the registry and the service's login. The leader keeps trying."
+        return problem(f"The image of {name} cannot be checked", f"{tag['name']}: {tag['error']}", remedy)
     if refusal := tag["refusals"].get(service["id"]):
-        advice = "Correct what the error names, or deploy the image yourself."
-        return problem(f"A new image of {name} cannot be rolled out", f"{tag['name']}: {refusal}", advice)
+        remedy = "Correct what the error names, or deploy the image yourself."
+        return problem(f"A new image of {name} cannot be rolled out", f"{tag['name']}: {refusal}", remedy)
     return None

@@ -23,28 +23,28 @@ def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: flo
     """Returns the job's worst problem. `slots` are those of all runs that the swarm remembers."""
     name = job["name"]
 
-    def problem(what: str, reason: str, since: float, advice: str, task_id: str = "") -> Problem:
+    def problem(what: str, reason: str, since: float, remedy: str, task_id: str = "") -> Problem:
         title, facts = f"Job {name} {what}", {"undo": False, "task": task_id}
-        return Problem(WARNING, "service", job["id"], title, reason, since, advice, facts, cause_id=what)
+        return Problem(WARNING, "service", job["id"], title, reason, since, remedy, facts, cause_id=what)
 
     failed, succeeded_at = _last_outcome(job, health, slots)
     if failed is not None:
         state = word_of(pb.TaskState, failed.status.state)
-        advice = task_advice(name, Health(reason_state=state, never_started=never_started(failed)))
-        found = problem("fails", failed.status.err, since_of(failed), advice, failed.id)
-        return replace(found, evidence=Evidence.FAILED)
+        remedy = task_advice(name, Health(reason_state=state, never_started=never_started(failed)))
+        run_problem = problem("fails", failed.status.err, since_of(failed), remedy, failed.id)
+        return replace(run_problem, evidence=Evidence.FAILED)
     if health.waiting_since and now - health.waiting_since > START_SECONDS:
-        advice = task_advice(name, health)
-        found = problem("cannot start", health.reason, health.waiting_since, advice, health.reason_task)
-        return replace(found, evidence=Evidence.PRESENT)
+        remedy = task_advice(name, health)
+        run_problem = problem("cannot start", health.reason, health.waiting_since, remedy, health.reason_task)
+        return replace(run_problem, evidence=Evidence.PRESENT)
     if job["mode"] == "global-job" and not health.wanted and 0 < job["lastRun"] < now - START_SECONDS:
-        advice = "Provide such a node, or change the constraints."
-        return problem("cannot start", "No active node meets its constraints.", job["lastRun"], advice)
+        remedy = "Provide such a node, or change the constraints."
+        return problem("cannot start", "No active node meets its constraints.", job["lastRun"], remedy)
     # What happened after a skipped run is not known if the history begins later.
     known_from = min((seconds(slot.tasks[0].created_at) for slot in slots), default=0)
     if job["schedule"] and job["skippedAt"] > max(succeeded_at, known_from):
-        advice = f'"swarmlet service ps {name}" shows its runs. This is listed until one of them succeeds.'
-        return problem("has skipped a run", job["skipped"], job["skippedAt"], advice)
+        remedy = f'"swarmlet service ps {name}" shows its runs. This is listed until one of them succeeds.'
+        return problem("has skipped a run", job["skipped"], job["skippedAt"], remedy)
     return None
 
 

@@ -34,41 +34,42 @@ def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Proble
         )
         return
     if standing.get("schedulesPaused"):
-        advice = "Resume them once this swarm has taken the place of the original."
-        yield Problem(WARNING, "manager", "schedules", "Schedules are paused", SCHEDULES_PAUSED, 0, advice)
+        remedy = "Resume them once this swarm has taken the place of the original."
+        yield Problem(WARNING, "manager", "schedules", "Schedules are paused", SCHEDULES_PAUSED, 0, remedy)
     lost = [manager["id"] for manager in managers if not manager["reachable"]]
     spare = (len(managers) - 1) // 2 - len(lost)
-    advice = f"Check the network between the managers. If one is gone for good, {REPLACE_ADVICE}."
+    remedy = f"Check the network between the managers. If one is gone for good, {REPLACE_ADVICE}."
     if lost and spare <= 0:
-        listed = ", ".join(sorted(names.get(node_id, node_id) for node_id in lost))
+        lost_names = ", ".join(sorted(names.get(node_id, node_id) for node_id in lost))
         yield Problem(
             WARNING,
             "manager",
             NO_MARGIN,
             "The swarm cannot lose another manager",
-            f"{len(lost)} of {len(managers)} managers cannot be reached: {listed}. "
+            f"{len(lost)} of {len(managers)} managers cannot be reached: {lost_names}. "
             "If one more is lost, nothing can be changed until it is back.",
-            advice=advice,
+            advice=remedy,
             follows=dict.fromkeys(lost, Fault.DOWN),
         )
         return
     for node_id in lost:
         title = f"Manager {names.get(node_id, node_id)} cannot be reached by the others"
         more = f"{spare} more can be lost before nothing can be changed."
-        yield Problem(WARNING, "manager", node_id, title, more, advice=advice, follows={node_id: Fault.DOWN})
+        yield Problem(WARNING, "manager", node_id, title, more, advice=remedy, follows={node_id: Fault.DOWN})
 
 
 def _broken_link_problem(standing: Row, names: Mapping[str, str]) -> Problem:
     """Returns the problem of this manager when it cannot reach a leader that others still follow."""
-    own, leader_id = standing["answers"], standing["unreachableLeader"]
+    own_name, leader_id = standing["answers"], standing["unreachableLeader"]
     leader = names.get(leader_id, leader_id)
     followers = ", ".join(sorted(names.get(node_id, node_id) for node_id in standing["followers"]))
     return Problem(
         WARNING,
         "manager",
         "cut-off",
-        f"Manager {own} cannot reach the leader, {leader}",
-        f"The leader is still followed by {followers}. {own} shows an old state, and can change nothing.",
+        f"Manager {own_name} cannot reach the leader, {leader}",
+        f"The leader is still followed by {followers}. {own_name} shows an old state, and can change "
+        "nothing.",
         standing["lost"],
-        advice=f"Check the network between {own} and {leader}. Until then, use another manager.",
+        advice=f"Check the network between {own_name} and {leader}. Until then, use another manager.",
     )

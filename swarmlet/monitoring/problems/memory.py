@@ -174,17 +174,17 @@ class OomProblems:
                 by_service[kills.task.service_id].append(kills)
         merged = dict(problems)
         for service_id, tasks in by_service.items():
-            found = _kills_problem(services[service_id], tasks, nodes, now)
+            oom_problem = _kills_problem(services[service_id], tasks, nodes, now)
             if (worse := problems.get(service_id)) is not None:
                 is_cause = any(map(is_oom_error, worse.reason.splitlines()))
-                added = found.reason if is_cause else f"Also in the last day: {found.reason}"
-                advice = worse.advice.replace(STATS_ADVICE, _advice(services[service_id], tasks, nodes))
+                added = oom_problem.reason if is_cause else f"Also in the last day: {oom_problem.reason}"
+                remedy = worse.advice.replace(STATS_ADVICE, _advice(services[service_id], tasks, nodes))
                 reason = f"{worse.reason}\n{added}".strip()
-                found = replace(worse, reason=reason, advice=advice, blames=found.blames)
+                oom_problem = replace(worse, reason=reason, advice=remedy, blames=oom_problem.blames)
                 if is_cause:
                     # Its remedy has the figures of this service.
-                    found = replace(found, group=None)
-            merged[service_id] = found
+                    oom_problem = replace(oom_problem, group=None)
+            merged[service_id] = oom_problem
         return merged.values()
 
     def _is_current(self, task: pb.Task) -> bool:

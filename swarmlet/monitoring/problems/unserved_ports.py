@@ -63,17 +63,17 @@ def unserved_ports(service: Row, slots: Collection[SlotTasks]) -> UnservedPorts 
 
 
 def with_unserved_ports(
-    found: Problem | None, service: Row, unserved: UnservedPorts | None, now: float
+    other_problem: Problem | None, service: Row, unserved: UnservedPorts | None, now: float
 ) -> Problem | None:
     """Returns the service's other problem, or that of its unserved ports if it is due and worse."""
     if unserved is None or now - unserved.since < unserved.grace_seconds:
-        return found
+        return other_problem
     reason = unserved.reason
     # The news of a past rollback must not hide a present fault.
-    if found is not None and not found.cause_id.startswith("rollback "):
-        if found.severity == CRITICAL or not unserved.are_all:
-            return found
-        reason = f"{reason}\n{found.title}\n{found.reason}".strip()
+    if other_problem is not None and not other_problem.cause_id.startswith("rollback "):
+        if other_problem.severity == CRITICAL or not unserved.are_all:
+            return other_problem
+        reason = f"{reason}\n{other_problem.title}\n{other_problem.reason}".strip()
     name = service["name"]
     return Problem(
         CRITICAL if unserved.are_all else WARNING,

@@ -48,14 +48,16 @@ def volume_problems(
                 users[name].add(nodes[task["node"]]["name"])
     for service in at_risk:
         tasks = tasks_of.get(service["id"], {}).values()
-        left = [volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed]
-        found = chain(
+        unclaimed_volumes = [
+            volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed
+        ]
+        candidates = chain(
             _superseded_in_use(service, tasks, nodes, keys),
             _unshared_folders(service, holders, users),
             _unclaimed_volume_problems(service, tasks, nodes, holders, claimed),
-            _left_unnamed(service, left),
+            _left_unnamed(service, unclaimed_volumes),
         )
-        yield from islice(found, 1)
+        yield from islice(candidates, 1)
 
 
 def _unreported(node: Row) -> Problem:
@@ -83,8 +85,8 @@ def _superseded_in_use(
         if node is None or not task["state"] == task["desired"] == "running":
             continue
         for name in sorted(node["superseded"].keys() & task.get("volumes", ())):
-            own = VolumeKey(name, task.get("slot", 0))
-            argument = volume_argument(own if own in claimed else VolumeKey(name))
+            replica_key = VolumeKey(name, task.get("slot", 0))
+            argument = volume_argument(replica_key if replica_key in claimed else VolumeKey(name))
             yield Problem(
                 CRITICAL,
                 "volume",
@@ -165,21 +167,25 @@ def _unclaimed_volume_problems(
     """Yields the unclaimed volumes that a task has left behind, or that one replica has on several nodes."""
 
     def problem(severity: str, title: str, reason: str, volume: str, since: float = 0) -> Problem:
-        advice = f'Choose the copy to keep with "swarmlet volume claim {volume} NODE".'
+        remedy = f'Choose the copy to keep with "swarmlet volume claim {volume} NODE".'
         if service["replicas"] != 1:
-            advice = f'"swarmlet volume ls --filter name={volume}" shows where the data is.'
-        return Problem(severity, "volume", service["id"], title, reason, since, advice)
+            remedy = f'"swarmlet volume ls --filter name={volume}" shows where the data is.'
+        return Problem(severity, "volume", service["id"], title, reason, since, remedy)
 
     for task in tasks:
-        left = [name for name in task.get("leftVolumes", ()) if name not in claimed]
-        if left and any(task["leftOn"] in holders.get(name, ()) for name in left):
+        left_names = [name for name in task.get("leftVolumes", ()) if name not in claimed]
+        if left_names and any(task["leftOn"] in holders.get(name, ()) for name in left_names):
             now_on = nodes.get(task["node"], {}).get("name", "another node")
             reason = (
-                f"Volume {', '.join(left)} stayed on {task['leftOn']}, which could not run the task. "
+                f"Volume {', '.join(left_names)} stayed on {task['leftOn']}, which could not run the task. "
                 f"It started on {now_on}, with another volume of that name."
             )
             yield problem(
-                CRITICAL, f"{service['name']} has left its data behind", reason, left[0], task["created"]
+                CRITICAL,
+                f"{service['name']} has left its data behind",
+                reason,
+                left_names[0],
+                task["created"],
             )
     if service["mode"] == "replicated" and service["replicas"] == 1:
         for name in service["volumes"]:

@@ -67,25 +67,25 @@ class WorkProblems:
         for work in self._resumable(now):
             reason = f"{describe_work(work)} {_ENDS.get(work.state, _ENDS[pb.WORK_STATE_RUNNING])}."
             where = " in the project's folder" if work.spec.kind in ("compose up", "compose import") else ""
-            advice = f'To finish it, run "{work.spec.command}"{where}.'
+            remedy = f'To finish it, run "{work.spec.command}"{where}.'
             if not work.spec.command:
-                advice = "To finish it, make the same change in the dashboard again."
+                remedy = "To finish it, make the same change in the dashboard again."
             if work.state == pb.WORK_STATE_FAILED and (undo := _ROLLBACKS.get(work.spec.kind)):
                 command = undo.format(work.spec.name.removeprefix(stack_subject("")))
-                advice = (
-                    f'If the release is at fault, correct it first, or go back with "{command}". {advice}'
+                remedy = (
+                    f'If the release is at fault, correct it first, or go back with "{command}". {remedy}'
                 )
             if is_for_stack(work):
-                advice += " Any other deployment, rollback or removal of the whole stack ends it too."
+                remedy += " Any other deployment, rollback or removal of the whole stack ends it too."
             title = f'"{work.spec.kind}" has not finished for {self._subject(work)}'
-            yield Problem(WARNING, "work", work.spec.name, title, reason, work.created_at.seconds, advice)
+            yield Problem(WARNING, "work", work.spec.name, title, reason, work.created_at.seconds, remedy)
         for node_id in self._unrecorded(now):
             (kind, since), name = self._restart_leases[node_id], self._names[node_id]
             if now - since > UNRECORDED_SECONDS:
                 title = f'"{kind}" has not finished for {name}'
                 reason = "The node still has the labels of its turn to restart."
-                advice = f'To finish it, run "swarmlet {kind} {name}".'
-                yield Problem(WARNING, "work", f"node {node_id}", title, reason, since, advice)
+                remedy = f'To finish it, run "swarmlet {kind} {name}".'
+                yield Problem(WARNING, "work", f"node {node_id}", title, reason, since, remedy)
 
     def _resumable(self, now: float) -> Iterator[pb.Work]:
         """Yields, for each subject, the unfinished command that no client runs and that can be resumed."""
@@ -99,9 +99,12 @@ class WorkProblems:
 
     def _unrecorded(self, now: float) -> list[str]:
         """Returns the nodes that hold a restart lease, but belong to no running or resumable command."""
-        listed = [*self._resumable(now), *(work for work in self._records.values() if is_alive(work, now))]
+        live_records = [
+            *self._resumable(now),
+            *(work for work in self._records.values() if is_alive(work, now)),
+        ]
         return sorted(
-            self._restart_leases.keys() - {node_id for work in listed for node_id in work.spec.node_ids}
+            self._restart_leases.keys() - {node_id for work in live_records for node_id in work.spec.node_ids}
         )
 
     def _subject(self, work: pb.Work) -> str:

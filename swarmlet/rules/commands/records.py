@@ -48,8 +48,8 @@ def is_alive(work: pb.Work, now: float) -> bool:
 
 def unfinished(work: pb.Work) -> list[pb.Work]:
     """Returns the command record unless it is finished, then any unfinished record that it superseded."""
-    own = [work] if work.id and work.state != pb.WORK_STATE_FINISHED else []
-    return [*own, work.displaced] if work.HasField("displaced") else own
+    own_records = [work] if work.id and work.state != pb.WORK_STATE_FINISHED else []
+    return [*own_records, work.displaced] if work.HasField("displaced") else own_records
 
 
 def describe_work(work: pb.Work) -> str:

@@ -132,15 +132,15 @@ def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.
     written = [mount for mount in container.mounts if mount.source and not mount.read_only]
     if not written:
         return []
-    known = (*POSTGRES_PATHS, *MYSQL_PATHS, *MONGODB_PATHS)
+    database_paths = (*POSTGRES_PATHS, *MYSQL_PATHS, *MONGODB_PATHS)
     chosen = [entry.removeprefix("PGDATA=") for entry in container.env if entry.startswith("PGDATA=")]
 
     def has_files(target: PurePosixPath) -> bool:
         has_chosen = any(PurePosixPath(path).is_relative_to(target) for path in chosen)
-        return has_chosen or any(map(target.is_relative_to, known))
+        return has_chosen or any(map(target.is_relative_to, database_paths))
 
-    if found := [mount for mount in written if has_files(PurePosixPath(mount.target))]:
-        return found
+    if database_files := [mount for mount in written if has_files(PurePosixPath(mount.target))]:
+        return database_files
     is_server = is_database or starts_server([*container.command, *container.args])
     if not is_server:
         return []

@@ -41,8 +41,11 @@ class Program:
         is_database = bool(spec.backup.database)
         self._database = data_directory(task.spec, is_database=is_database)
         if task.one_off:
-            own = spec.task_template.container_spec
-            is_database &= self._runs_main or self._command == [*own.command, *own.args]
+            service_container = spec.task_template.container_spec
+            is_database &= self._runs_main or self._command == [
+                *service_container.command,
+                *service_container.args,
+            ]
             self._database = self._database or _directory_by_image(spec, task.spec)
         is_server = self._database is not None and (runs_server(container) or is_database)
         # `compose up` sets `single_writer` unasked, also for services that share a volume on purpose.
@@ -105,10 +108,10 @@ class Program:
         A database has just its data directory. Any other program also has everything below its mounts.
         """
         return any(
-            own == directory
-            or (other._database is None and own.is_relative_to(directory))
-            or (self._database is None and directory.is_relative_to(own))
-            for _, _, own in self.directories(task)
+            own_directory == directory
+            or (other._database is None and own_directory.is_relative_to(directory))
+            or (self._database is None and directory.is_relative_to(own_directory))
+            for _, _, own_directory in self.directories(task)
         )
 
     def directories(self, task: pb.Task) -> Iterator[tuple[pb.Mount, str, PurePosixPath]]:
@@ -124,8 +127,8 @@ def _directory_by_image(spec: pb.ServiceSpec, task: pb.TaskSpec) -> DataDirector
     """Returns the data of a one-off task whose image starts the server, as Redis's does with only flags."""
     if not runs_image_default(task.container_spec):
         return None
-    own = spec.task_template.container_spec
-    if server := server_command([*own.command, *own.args]):
+    service_container = spec.task_template.container_spec
+    if server := server_command([*service_container.command, *service_container.args]):
         explicit = deepcopy(task)
         explicit.container_spec.command.append(server[0])
         return data_directory(explicit)

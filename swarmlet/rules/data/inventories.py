@@ -53,9 +53,9 @@ def fit_inventory(description: pb.NodeDescription, used: Collection[str]) -> Non
     inventory.names[:] = list(sizes)
     for field in _RECORD_FIELDS:
         records = getattr(inventory, field)
-        kept = [record for record in records if record.name in sizes]
+        kept_records = [record for record in records if record.name in sizes]
         del records[:]
-        records.extend(kept)
+        records.extend(kept_records)
 
 
 def with_known_volumes(reported: pb.NodeDescription, stored: pb.NodeDescription) -> pb.NodeDescription:

@@ -33,14 +33,16 @@ _USER_SWITCHES = ("gosu", "su-exec", "su", "runuser", "setuidgid", "-u")
 
 def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, running: pb.ServiceSpec) -> bool:
     """Whether the request, in a task of `spec`, starts a database server, or `running`'s program."""
-    own = spec.task_template.container_spec
+    service_container = spec.task_template.container_spec
     other = running.task_template.container_spec
     has_command = bool(request.spec.command or request.entrypoint)
-    entrypoint = list(request.entrypoint or own.command)
-    args = list(request.spec.command if has_command else own.args)
+    entrypoint = list(request.entrypoint or service_container.command)
+    args = list(request.spec.command if has_command else service_container.args)
     if starts_server([*entrypoint, *args]):
         return True
-    is_same_program = spec.name == running.name or image_keys(own.image)[0] == image_keys(other.image)[0]
+    is_same_program = (
+        spec.name == running.name or image_keys(service_container.image)[0] == image_keys(other.image)[0]
+    )
     if not is_same_program or (request.entrypoint and entrypoint != list(other.command)):
         return False
     if spec.name == running.name and not has_command:
@@ -99,11 +101,11 @@ def _commands(words: Sequence[str]) -> Iterator[list[str]]:
     # A command substitution is one word of the command around it.
     script = re.sub(r"\$\([^()]*\)", "$", " ".join(words).replace("\\\n", " "))
     for command in re.split(r"[;&|\n(]", script):
-        left = iter(re.sub(r"[\"']", " ", command).split())
-        for word in left:
+        remaining_words = iter(re.sub(r"[\"']", " ", command).split())
+        for word in remaining_words:
             name = posixpath.basename(word)
             if name in _USER_SWITCHES:
-                next((user for user in left if not user.startswith("-")), None)
+                next((user for user in remaining_words if not user.startswith("-")), None)
             elif not (_WRAPPERS.fullmatch(name) or _WRAPPERS.fullmatch(word)):
-                yield [name, *left]
+                yield [name, *remaining_words]
                 break

@@ -98,11 +98,11 @@ def second_writer_warning(
     task = spec.task_template
     if task.placement.single_writer or allows_writers(spec) or second_writer_refusal(spec, before, nodes):
         return ""
-    known = set() if before is None else _shared(before, _written_mounts(before), nodes)
+    already_shared_names = set() if before is None else _shared(before, _written_mounts(before), nodes)
     on_servers = [mount for mount in guarded_mounts(spec, task) if is_on_file_server(mount, nodes)]
-    if names := _shared(spec, on_servers, nodes) - known:
+    if names := _shared(spec, on_servers, nodes) - already_shared_names:
         data = _describe_data(names)
-    elif names := _shared(spec, _volume_mounts(task), nodes) - known:
+    elif names := _shared(spec, _volume_mounts(task), nodes) - already_shared_names:
         data = f"local {describe_volumes(names)}"
     else:
         return ""
@@ -300,8 +300,8 @@ def _with_data_of(earlier: Iterable[pb.Mount], mounts: Iterable[pb.Mount]) -> se
     def names_of(mount: pb.Mount) -> set[str]:
         return {Storage.of(mount).source, mounted_directory(mount)} - {""}
 
-    known = {name for mount in earlier for name in names_of(mount)}
-    return {Storage.of(mount).source for mount in mounts if names_of(mount) & known}
+    earlier_names = {name for mount in earlier for name in names_of(mount)}
+    return {Storage.of(mount).source for mount in mounts if names_of(mount) & earlier_names}
 
 
 def _device(mount: pb.Mount) -> str:

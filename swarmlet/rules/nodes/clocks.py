@@ -15,16 +15,16 @@ def moment(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def describe_refusal(cause: pb.RefusalCause.ValueType, clock_seconds: float, own: str) -> str:
-    """Describes why a peer manager responds to the manager `own`, but a certificate is refused.
+def describe_refusal(cause: pb.RefusalCause.ValueType, clock_seconds: float, own_name: str) -> str:
+    """Describes why a peer manager responds to the manager `own_name`, but a certificate is refused.
 
     The text follows the peer's name in a message.
     """
-    clock = f"the clock of {own} shows {moment(clock_seconds)}"
+    clock = f"the clock of {own_name} shows {moment(clock_seconds)}"
     if cause == pb.REFUSAL_CAUSE_BY_PEER:
         return (
-            f"answers, but refuses {own}: by its clock the certificate of {own} is not valid, or its log "
-            f"has another reason ({clock})"
+            f"answers, but refuses {own_name}: by its clock the certificate of {own_name} is not valid, "
+            f"or its log has another reason ({clock})"
         )
     state = "has expired" if cause == pb.REFUSAL_CAUSE_EXPIRED else "is not valid yet"
     return f"answers, but its certificate {state} ({clock})"

@@ -34,7 +34,7 @@ def grace_left(node: pb.Node) -> timedelta | None:
     return timedelta(microseconds=grace.left_ns // 1000)
 
 
-def set_grace(node: pb.Node, left: timedelta) -> None:
+def set_grace(node: pb.Node, remaining_grace: timedelta) -> None:
     """Stores in the node how much longer it may renew its expired certificate."""
     node.renewal_grace.expired_at.CopyFrom(node.description.certificate_expires_at)
-    node.renewal_grace.left_ns = max(left // timedelta(microseconds=1), 0) * 1000
+    node.renewal_grace.left_ns = max(remaining_grace // timedelta(microseconds=1), 0) * 1000

@@ -29,14 +29,19 @@ def with_placeholders(routes: Sequence[pb.Route]) -> Iterator[pb.Route]:
             yield pb.Route(host=entered.host, path=route.path)
 
 
-def task_routes(own: Sequence[pb.Route], routes: Sequence[pb.Route]) -> pb.TaskRoutes:
-    """Encodes a task's `own` routes for the endpoint table, so that old nodes can read them.
+def task_routes(own_routes: Sequence[pb.Route], routes: Sequence[pb.Route]) -> pb.TaskRoutes:
+    """Encodes a task's `own_routes` routes for the endpoint table, so that old nodes can read them.
 
     `routes` are the service's routes in that table.
     """
-    own = [*own, *(_with_label(route, "*.", "_.") for route in own if route.host.startswith("*."))]
+    own_routes = [
+        *own_routes,
+        *(_with_label(route, "*.", "_.") for route in own_routes if route.host.startswith("*.")),
+    ]
     # Unless the task has the placeholders' port (0), older nodes look its port up by the route's name.
-    return pb.TaskRoutes(routes=[*own, pb.Route()] if any(map(_is_placeholder, routes)) else own)
+    return pb.TaskRoutes(
+        routes=[*own_routes, pb.Route()] if any(map(_is_placeholder, routes)) else own_routes
+    )
 
 
 def real_routes(service: pb.ServiceEndpoints) -> list[pb.Route]:

@@ -37,14 +37,14 @@ def target_ports(routes: Iterable[pb.Route]) -> set[int]:
     return {route.target_port for route in routes if route.target_port}
 
 
-def target_in_task(route: pb.Route, own: Sequence[pb.Route]) -> int | None:
-    """Returns the port at which a task created with the routes `own` serves `route`; None if it does not.
+def target_in_task(route: pb.Route, task_routes: Sequence[pb.Route]) -> int | None:
+    """Returns the port at which a task created with `task_routes` serves `route`; None if it does not.
 
     If an update has changed the route's port, the task keeps serving at the old port until it is replaced.
     """
-    if route.target_port in target_ports(own):
+    if route.target_port in target_ports(task_routes):
         return route.target_port
-    earlier = next((old.target_port for old in own if route_name(old) == route_name(route)), 0)
+    earlier = next((old.target_port for old in task_routes if route_name(old) == route_name(route)), 0)
     return earlier if earlier and route.target_port else None
 
 

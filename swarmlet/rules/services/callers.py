@@ -51,8 +51,8 @@ def callers_after(
     """
     others = [entry for entry in callers if entry.service_id != caller_id]
     earlier = [entry for entry in callers if entry.service_id == caller_id]
-    own = [] if caller is None else _entries_of(caller, earlier, calls, now)
-    entries = sorted([*others, *own], key=lambda entry: (entry.service_id, entry.port))
+    caller_entries = [] if caller is None else _entries_of(caller, earlier, calls, now)
+    entries = sorted([*others, *caller_entries], key=lambda entry: (entry.service_id, entry.port))
     while len(entries) > CALLS_MAX:
         # The port with the most callers loses one, because a port without any counts as unused.
         counts = Counter(entry.port for entry in entries)
@@ -70,8 +70,8 @@ def expires_at(entry: pb.ServiceCaller) -> datetime | None:
 
 def names_at(callers: Iterable[pb.ServiceCaller], ports: Iterable[int]) -> list[str]:
     """Returns the names of the services that call one of these ports, in order."""
-    wanted = set(ports)
-    return sorted({entry.name for entry in callers if entry.port in wanted})
+    port_set = set(ports)
+    return sorted({entry.name for entry in callers if entry.port in port_set})
 
 
 def _entries_of(
@@ -84,7 +84,7 @@ def _entries_of(
     refused = {call.port for call in calls.current if call.is_refused}
     stamp = Timestamp()
     stamp.FromDatetime(now)
-    known = {entry.port: entry.first_seen_at for entry in earlier}
+    first_seen_by_port = {entry.port: entry.first_seen_at for entry in earlier}
     current = [
         pb.ServiceCaller(
             service_id=caller.id,
@@ -92,14 +92,17 @@ def _entries_of(
             port=port,
             revision_digest=digest,
             is_refused=port in refused,
-            first_seen_at=known.get(port, stamp),
+            first_seen_at=first_seen_by_port.get(port, stamp),
         )
         for port in ports
     ]
     reported = {call.port for call in calls.outdated}
     idle = (_carried_over(entry, digest, reported, now) for entry in earlier if entry.port not in ports)
-    kept = (entry for entry in idle if (expiry := expires_at(entry)) is None or now < expiry)
-    return [*current, *(entry for entry in kept if not any(_replaces(new, entry) for new in current))]
+    recent_entries = (entry for entry in idle if (expiry := expires_at(entry)) is None or now < expiry)
+    return [
+        *current,
+        *(entry for entry in recent_entries if not any(_replaces(new, entry) for new in current)),
+    ]
 
 
 def _replaces(new: pb.ServiceCaller, idle: pb.ServiceCaller) -> bool:

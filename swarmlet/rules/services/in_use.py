@@ -29,10 +29,12 @@ def is_removed(value: object) -> bool:
 def references(template: pb.TaskSpec) -> list[Reference]:
     """Returns the objects that a task of this spec needs."""
     container = template.container_spec
-    found = [("network", attachment.target) for attachment in template.networks]
-    found += [("secret", secret.secret_id) for secret in container.secrets]
-    found += [("config", config.config_id) for config in container.configs]
-    return [*found, ("pushed_image", container.image)] if is_pushed(container.image) else found
+    needed_objects = [("network", attachment.target) for attachment in template.networks]
+    needed_objects += [("secret", secret.secret_id) for secret in container.secrets]
+    needed_objects += [("config", config.config_id) for config in container.configs]
+    return (
+        [*needed_objects, ("pushed_image", container.image)] if is_pushed(container.image) else needed_objects
+    )
 
 
 def stored_references(service: pb.Service) -> set[Reference]:

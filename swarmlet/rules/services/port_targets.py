@@ -62,15 +62,15 @@ def with_ipv6_addresses(service: pb.ServiceEndpoints) -> pb.ServiceEndpoints:
     return restored
 
 
-def targets_in_task(own: Iterable[pb.PortConfig]) -> Callable[[pb.PortConfig], int | None]:
+def targets_in_task(task_ports: Iterable[pb.PortConfig]) -> Callable[[pb.PortConfig], int | None]:
     """Returns a function that maps a service's published port to the task's target port, or to None.
 
-    `own` are the ports that the task was created with. There may be thousands, so they are indexed once. A
+    The task was created with `task_ports`. There may be thousands, so they are indexed once. A
     port is first looked up by its target, whichever published number the task had for that target. If the
     task lacks the target, an update has changed it: the task keeps serving the published port at the old
     target until the task is replaced.
     """
-    ingress = [port for port in own if port.publish_mode == pb.PUBLISH_MODE_INGRESS]
+    ingress = [port for port in task_ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS]
     targets = {(port.protocol, port.target_port) for port in ingress}
     by_number = {(port.protocol, port.published_port): port.target_port for port in reversed(ingress)}
 
@@ -92,17 +92,17 @@ def with_targets(
         yield endpoint, targets_in_task(endpoint.ports) if endpoint.ports else shared
 
 
-def serves(own: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
-    """Whether a task that was made for `own` can stay when its service publishes `desired`.
+def serves(task_endpoint: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
+    """Whether a task that was made for `task_endpoint` can stay when its service publishes `desired`.
 
     Nodes can renumber or remove a published ingress port, and change the names of routes, without a new task.
     A port in host mode belongs to the container.
     """
-    if own == desired:
+    if task_endpoint == desired:
         return True
-    if desired.routes and not target_ports(desired.routes) <= target_ports(own.routes):
+    if desired.routes and not target_ports(desired.routes) <= target_ports(task_endpoint.routes):
         return False
-    return _targets(desired) <= _targets(own) and _on_host(desired) == _on_host(own)
+    return _targets(desired) <= _targets(task_endpoint) and _on_host(desired) == _on_host(task_endpoint)
 
 
 def ports_of_task(spec: pb.EndpointSpec) -> list[object]:

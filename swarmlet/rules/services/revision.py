@@ -101,10 +101,10 @@ def has_stale_gateway(task: pb.Task, desired: pb.EndpointSpec) -> bool:
 
 def _waits_for_removed_route(task: pb.Task, desired: pb.EndpointSpec) -> bool:
     """Whether the task has never run, and would first have to open a port that no route leads to any more."""
-    own = task.endpoint.spec.routes
-    if not own or task.HasField("running_since") or task.status.state == pb.TASK_STATE_RUNNING:
+    task_routes = task.endpoint.spec.routes
+    if not task_routes or task.HasField("running_since") or task.status.state == pb.TASK_STATE_RUNNING:
         return False
-    return not target_ports(own) <= target_ports(desired.routes)
+    return not target_ports(task_routes) <= target_ports(desired.routes)
 
 
 def revision_digest(spec: pb.ServiceSpec) -> bytes:

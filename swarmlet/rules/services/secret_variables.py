@@ -19,15 +19,17 @@ def has_secret_variables(container: pb.ContainerSpec) -> bool:
 
 def validate_secret_variables(container: pb.ContainerSpec) -> None:
     """Raises InvalidArgument for a malformed name, and for a variable that would get two values."""
-    given = {entry.partition("=")[0]: "--env (in a file: environment)" for entry in container.env}
+    sources_by_name = {entry.partition("=")[0]: "--env (in a file: environment)" for entry in container.env}
     for reference in container.secrets:
         secret = f"secret {reference.secret_name}"
         for name in reference.env:
             if not _NAME.fullmatch(name):
                 raise InvalidArgument(f"invalid variable name for {secret}: use letters, digits and _")
-            if name in given:
-                raise InvalidArgument(f"variable {name} is set by {secret} and by {given[name]}: remove one")
-            given[name] = secret
+            if name in sources_by_name:
+                raise InvalidArgument(
+                    f"variable {name} is set by {secret} and by {sources_by_name[name]}: remove one"
+                )
+            sources_by_name[name] = secret
 
 
 def variable_value(reference: pb.SecretReference, data: bytes) -> str:

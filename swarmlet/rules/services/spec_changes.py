@@ -108,9 +108,9 @@ def _merge_field(name: str, before: Any, after: Any, target: Any) -> None:
         if any(item not in new and item not in merged for item in old):
             # It corrects the release's own item, whose replacement may contradict the earlier ones.
             return
-        kept = [deepcopy(item) for item in merged if item in new or item not in old]
-        added = [item for item in new if item not in old and item not in kept]
+        kept_items = [deepcopy(item) for item in merged if item in new or item not in old]
+        added = [item for item in new if item not in old and item not in kept_items]
         del merged[:]
-        merged.extend([*kept, *added])
+        merged.extend([*kept_items, *added])
     else:
         setattr(target, name, new)

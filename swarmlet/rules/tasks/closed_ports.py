@@ -21,13 +21,17 @@ def describe_closed(closed: pb.ClosedPorts, callers: Sequence[str] = ()) -> str:
         ports += f", which {names} {'calls' if len(callers) == 1 else 'call'}"
     suffixes = tuple(f":{port}" for port in closed.ports)
     # "[::]" matters only at a closed port, where it means IPv6 alone.
-    shown = [
+    short_addresses = [
         address if address.endswith(suffixes) else address.removeprefix("[::]:")
         for address in closed.listening
     ]
-    advice = "; it must listen on 0.0.0.0" if any(address.endswith(suffixes) for address in shown) else ""
-    listening = ", ".join(shown) or "no port"
-    return f"nothing accepts connections on {ports} (the task listens on {listening}{advice})"
+    hint = (
+        "; it must listen on 0.0.0.0"
+        if any(address.endswith(suffixes) for address in short_addresses)
+        else ""
+    )
+    listening = ", ".join(short_addresses) or "no port"
+    return f"nothing accepts connections on {ports} (the task listens on {listening}{hint})"
 
 
 def advise_no_check(service_name: str) -> str:

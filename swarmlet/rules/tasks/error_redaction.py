@@ -90,18 +90,18 @@ def _texts(container: pb.ContainerSpec, scripts: Iterable[str]) -> Iterator[_Tex
     for words in (program, check, *([script] for script in scripts)):
         for word in words[1:] if words and _PROGRAM.fullmatch(words[0]) else words:
             for line in {word, *word.splitlines()}:
-                shown = found[0] if (found := _SHOWN_START.match(line)) else ""
-                yield from _parts(shown, line.removeprefix(shown))
+                visible_prefix = match[0] if (match := _SHOWN_START.match(line)) else ""
+                yield from _parts(visible_prefix, line.removeprefix(visible_prefix))
 
 
-def _parts(shown: str, hidden: str, mask: str = MASK) -> Iterator[_Text]:
+def _parts(visible_prefix: str, hidden: str, mask: str = MASK) -> Iterator[_Text]:
     """Yields the literal parts between the templates in `hidden`, each as a text to replace with `mask`.
 
-    `shown` is the prefix of the first part that stays visible, such as a variable's name. Only the node can
+    `visible_prefix`, such as a variable's name, stays before the first part. Only the node can
     expand templates.
     """
     first, *others = _TEMPLATE.split(hidden)
-    yield _Text(shown, first, mask)
+    yield _Text(visible_prefix, first, mask)
     yield from (_Text("", other, mask) for other in others)
 
 
@@ -117,11 +117,11 @@ class _Error:
 
         The comparison ignores whitespace and escape sequences. Very short texts are never found.
         """
-        shown = _IGNORED.sub("", text.shown)
-        whole = shown + _IGNORED.sub("", text.hidden)
-        if len(whole) < (_PART_LENGTH_MIN if shown else _VALUE_LENGTH_MIN):
+        visible_prefix = _IGNORED.sub("", text.shown)
+        whole = visible_prefix + _IGNORED.sub("", text.hidden)
+        if len(whole) < (_PART_LENGTH_MIN if visible_prefix else _VALUE_LENGTH_MIN):
             return
-        for start, end in self._occurrences(whole, len(shown)):
+        for start, end in self._occurrences(whole, len(visible_prefix)):
             if start >= end:
                 continue
             # A short text counts only as a word of its own.
@@ -150,12 +150,12 @@ class _Error:
     @cached_property
     def _positions(self) -> list[int]:
         """The indexes of the error's characters, except whitespace, control codes and escape sequences."""
-        ignored = {place for found in _IGNORED.finditer(self._text) for place in range(*found.span())}
-        return [place for place in range(len(self._text)) if place not in ignored]
+        ignored = {position for match in _IGNORED.finditer(self._text) for position in range(*match.span())}
+        return [position for position in range(len(self._text)) if position not in ignored]
 
 
 def _find_all(text: str, part: str) -> Iterator[int]:
     """Yields the start index of each occurrence of `part` in `text`, including overlapping ones."""
-    place = -1
-    while (place := text.find(part, place + 1)) >= 0:
-        yield place
+    position = -1
+    while (position := text.find(part, position + 1)) >= 0:
+        yield position

@@ -28,21 +28,21 @@ class PlacementRules:
         A task keeps its own placement if it runs neither, or if its node does not meet that revision's
         constraints. An update then replaces it in its turn.
         """
-        own = task.spec.placement
+        task_placement = task.spec.placement
         current, good = (spec.task_template.placement for spec in self._specs)
-        if own == current == good:
-            return own
+        if task_placement == current == good:
+            return task_placement
         if not self._revisions:
             self._revisions = [Revision(pb.Service(spec=spec), self._node_of) for spec in self._specs]
         runs_current, runs_good = (revision.is_same_release(task) for revision in self._revisions)
         node = self._node_of(task.node_id)
         if runs_current and (
-            own == current or (node is not None and node_matches(current.constraints, node))
+            task_placement == current or (node is not None and node_matches(current.constraints, node))
         ):
             return current
         # An update replaces a task of the current release that has no node, and so tries the new placement.
         may_stay = not runs_current if node is None else node_matches(good.constraints, node)
-        return good if runs_good and may_stay else own
+        return good if runs_good and may_stay else task_placement
 
     def apply(self, task: pb.Task) -> None:
         """Sets the task's placement to the rules that apply to it."""

@@ -49,10 +49,10 @@ def take_stop_settings(task: pb.Task, service: pb.Service | None) -> None:
     """
     if service is None or task.one_off:
         return
-    own, newer = task.spec.container_spec, service.spec.task_template.container_spec
+    task_container, newer = task.spec.container_spec, service.spec.task_template.container_spec
     if _period_ns(newer) > grace_period_ns(task):
         task.stop_grace_period_ns = _period_ns(newer)
-    if newer.stop_signal != own.stop_signal and _signal_counts(own, newer):
+    if newer.stop_signal != task_container.stop_signal and _signal_counts(task_container, newer):
         task.stop_signal = newer.stop_signal
 
 
@@ -81,9 +81,13 @@ def _period_ns(container: pb.ContainerSpec) -> int:
     return container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS
 
 
-def _signal_counts(own: pb.ContainerSpec, newer: pb.ContainerSpec) -> bool:
+def _signal_counts(task_container: pb.ContainerSpec, newer: pb.ContainerSpec) -> bool:
     """Whether the newer stop signal applies to an old task: it is valid, and for the same program."""
-    is_same_program = (own.image, own.command, own.args) == (newer.image, newer.command, newer.args)
+    is_same_program = (task_container.image, task_container.command, task_container.args) == (
+        newer.image,
+        newer.command,
+        newer.args,
+    )
     return is_same_program and is_signal(newer.stop_signal)
 
 

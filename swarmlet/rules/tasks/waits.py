@@ -42,8 +42,8 @@ class Wait(NamedTuple):
 
     def sentence(self, name: str) -> str:
         """Returns a sentence like "web.1 on node1 is starting.", for the task called `name`."""
-        place = f" on {self.hostname}" if self.hostname else ""
-        return f"{name}{place} {self.cause.rstrip('.')}. {self.remedy}".rstrip()
+        location = f" on {self.hostname}" if self.hostname else ""
+        return f"{name}{location} {self.cause.rstrip('.')}. {self.remedy}".rstrip()
 
 
 def is_stopping(task: pb.Task) -> bool:
@@ -89,8 +89,8 @@ def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -
     if status.state != pb.TASK_STATE_READY:
         return Wait("is being prepared: its image may have to be pulled", host, True, stalled_at)
     if (old := stopping.get((task.service_id, slot_of(task)))) is not None:
-        own = f", which {old.status.wait_reason}" if old.status.wait_reason else ""
-        cause = f"waits for the end of task {old.id[:12]} on {hostname(old.node_id)}{own}"
+        reason_clause = f", which {old.status.wait_reason}" if old.status.wait_reason else ""
+        cause = f"waits for the end of task {old.id[:12]} on {hostname(old.node_id)}{reason_clause}"
         return Wait(cause, host, stalled_at=old.updated_at.seconds + STALL_SECONDS)
     if dependency := awaited_service_of(task):
         return Wait(f"waits for service {dependency}, which it depends on", host)

@@ -98,7 +98,11 @@ class Server:
         self.stop()
         self.start()
         warnings = account_warnings(
-            dumped=parse_accounts(output), restored=restored, running=present, kept=kept, is_copy=is_copy
+            dumped=parse_accounts(output),
+            restored=restored,
+            running=present,
+            kept_accounts=kept,
+            is_copy=is_copy,
         )
         return [*warnings, *reported_warnings(output)]
 

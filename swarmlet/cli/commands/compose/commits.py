@@ -44,8 +44,10 @@ def deployed_commit(client: Client, stack: str) -> str:
         histories = result_of(read_histories(cluster_of(client), stack)).values()
         # The service that was changed last decides, since a rollback leaves migrations as they are.
         last = max(histories, key=_last_change_ns)
-        known = (revision.deployment for revision in last.deployments if revision.deployment.stack == stack)
-        return next((deployment.commit for deployment in known if deployment.commit), "")
+        deployments = (
+            revision.deployment for revision in last.deployments if revision.deployment.stack == stack
+        )
+        return next((deployment.commit for deployment in deployments if deployment.commit), "")
     return ""
 
 

@@ -105,8 +105,8 @@ def bring_files(
     if not edited:
         return None
     for change in edited:
-        shown = edits.names([change.key]) or "the edited files"
-        click.echo(one_line(f'{change.key}: bringing {shown}. "swarmlet compose rollback" undoes that'))
+        file_names = edits.names([change.key]) or "the edited files"
+        click.echo(one_line(f'{change.key}: bringing {file_names}. "swarmlet compose rollback" undoes that'))
     used = {key for change in edited for key in versions_of(change.spec)}
     payloads = [payload for payload in edits.plan.payloads if (payload.kind, payload.spec.name) in used]
     store_objects(client, replace(edits.plan, payloads=payloads, networks=()), edits.state)
@@ -162,11 +162,11 @@ def store_objects(client: Client, plan: DeploymentPlan, state: State) -> None:
 def with_ids(client: Client, change: ServiceChange) -> pb.ServiceSpec:
     """Returns a copy of the change's spec that refers by id to the objects from `store_objects`."""
     kinds: dict[str, Any] = {"network": pb.Network, "secret": pb.Secret, "config": pb.Config}
-    own = stack_filter(project.name())
+    in_stack = stack_filter(project.name())
     ids = {
         (word, stored.spec.name): stored.id
         for word, kind in kinds.items()
-        for stored in client.find(kind, own)
+        for stored in client.find(kind, in_stack)
     }
     spec = deepcopy(change.spec)
     refer_by_id(spec, {**versions_of(spec), **ids, **change.kept_versions})
@@ -210,7 +210,7 @@ def _compare(client: Client, services: Sequence[pb.Service]) -> _Edits | None:
         change.key: sorted({path for name in _other_versions(change) for path in sources.get(name, ())})
         for change in plan.services
     }
-    differing = {key: found for key, found in kinds.items() if found}
+    differing = {key: edited_kinds for key, edited_kinds in kinds.items() if edited_kinds}
     return _Edits(application.origin.directory, translation, plan, state, differing, paths)
 
 
@@ -223,10 +223,10 @@ def _keys_of(application: Application, services: Sequence[pb.Service]) -> list[s
 
 def _objects(application: Application) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yields the secrets and configs of the files, each with its name in the swarm."""
-    found = replace(application.project, stack=application.origin.name)
+    compose_project = replace(application.project, stack=application.origin.name)
     for kind in ("configs", "secrets"):
-        for key, definition in found.section(kind).items():
-            yield object_name(found.name_of(kind, key)), definition
+        for key, definition in compose_project.section(kind).items():
+            yield object_name(compose_project.name_of(kind, key)), definition
 
 
 def _other_versions(change: ServiceChange) -> set[str]:
@@ -280,7 +280,7 @@ def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str
 def _warn(edits: _Edits, kinds: Mapping[str, Sequence[str]]) -> None:
     """Warns that the project's files differ from what is deployed, unless `kinds` is empty."""
     if kinds:
-        summary = "; ".join(f"{key}: {', '.join(found)}" for key, found in kinds.items())
+        summary = "; ".join(f"{key}: {', '.join(edited_kinds)}" for key, edited_kinds in kinds.items())
         text = f"The project's files differ from what is deployed ({summary})"
         if names := edits.names(kinds):
             text += f" in {names}"

@@ -89,7 +89,7 @@ def compose(**_: Any) -> None:
 )
 @accepted_with_value("--no-attach")
 @click.pass_obj
-def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def up(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Deploy the project as a stack, with the meaning that Docker Compose gives its files
 
     Builds images and pushes them to the nodes, sends the files that services mount, and keeps their
@@ -98,19 +98,19 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """
     from swarmlet.cli.commands.compose.up import deploy_project
 
-    check_dry_run_flags(given)
-    if given["build"] and given["no_build"]:
+    check_dry_run_flags(flags)
+    if flags["build"] and flags["no_build"]:
         raise CliError("--build and --no-build are incompatible")
-    deploy_project(options, project.read(args), args, given)
+    deploy_project(options, project.read(args), args, flags)
 
 
 @compose.command("rollback", help=ROLLBACK_HELP)
 @rollback_flags
 @click.pass_obj
-def rollback(options: GlobalOptions, /, **given: Any) -> None:
+def rollback(options: GlobalOptions, /, **flags: Any) -> None:
     from swarmlet.cli.commands.stack.deploy import roll_back_stack
 
-    roll_back_stack(options.connect(), project.name(), given)
+    roll_back_stack(options.connect(), project.name(), flags)
 
 
 @compose.command("down", **_SERVICES)
@@ -120,13 +120,13 @@ def rollback(options: GlobalOptions, /, **given: Any) -> None:
 @BoolFlag.option("-v", "--volumes", help="Also delete the project's volumes, after naming them and asking")
 @wait_timeout_flag
 @click.pass_obj
-def down(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def down(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Remove the project's stack, or some of its services, and keep the volumes"""
     from swarmlet.cli.commands.compose.lifecycle import take_down
     from swarmlet.client.work import CommandRecord
 
     with CommandRecord.on_stack(options.connect(), project.name(), is_partial=bool(args)) as record:
-        take_down(record, args, given)
+        take_down(record, args, flags)
 
 
 for _verb, (_help, _flags) in {
@@ -219,11 +219,13 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
     from swarmlet.compose.convert import creation_order
     from swarmlet.compose.output import dump, escaped
 
-    found = project.read(args).project
-    services = found.section("services")
-    creation_order(found, {name: list(service.get("depends_on", ())) for name, service in services.items()})
-    found.findings.check()
-    warn(project.warnings_of(found))
+    compose_project = project.read(args).project
+    services = compose_project.section("services")
+    creation_order(
+        compose_project, {name: list(service.get("depends_on", ())) for name, service in services.items()}
+    )
+    compose_project.findings.check()
+    warn(project.warnings_of(compose_project))
     if quiet:
         return
     if sections["networks"]:
@@ -235,9 +237,9 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
         click.echo("".join(f"{name}\n" for name in sorted(set().union(*used))), nl=False)
         return
     if section := next((name for name, is_chosen in sections.items() if is_chosen), None):
-        click.echo("".join(f"{name}\n" for name in found.section(section)), nl=False)
+        click.echo("".join(f"{name}\n" for name in compose_project.section(section)), nl=False)
         return
-    content = project.as_file(found)
+    content = project.as_file(compose_project)
     click.echo(json.dumps(escaped(content), indent=2) + "\n" if form == "json" else dump(content), nl=False)
 
 
@@ -260,7 +262,7 @@ def list_projects(ctx: click.Context, /, template: str | None, quiet: bool) -> N
 @BoolFlag.option("--services", "only_services", help="Only display the names of the services")
 @click.pass_obj
 def ps(
-    options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], everything: bool, **given: Any
+    options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], everything: bool, **flags: Any
 ) -> None:
     """List the project's tasks"""
     from swarmlet.api.taskstate import is_running
@@ -278,14 +280,14 @@ def ps(
         # A slot's last task is shown even if it has ended: that is the service's state.
         in_order = sorted(tasks, key=slot_order)
         last = {(task.service_id, task.slot or task.node_id): task.id for task in in_order}.values()
-        shown = {*last, *(task.id for task in tasks if task.desired_state <= pb.TASK_STATE_RUNNING)}
-        tasks = [task for task in tasks if task.id in shown]
-    if given.pop("only_services"):
+        listed_ids = {*last, *(task.id for task in tasks if task.desired_state <= pb.TASK_STATE_RUNNING)}
+        tasks = [task for task in tasks if task.id in listed_ids]
+    if flags.pop("only_services"):
         running = (task for task in tasks if everything or is_running(task))
         keys = {recorded[task.service_id] or task.service_name.removeprefix(f"{name}_") for task in running}
         click.echo("".join(f"{key}\n" for key in sorted(keys)), nl=False)
     else:
-        write_tasks(client, tasks, **given)
+        write_tasks(client, tasks, **flags)
 
 
 @compose.command("logs", **_SERVICES)
@@ -293,11 +295,11 @@ def ps(
 @accepted("--no-color")
 @BoolFlag.option("--no-log-prefix", help="The same as --raw")
 @click.pass_obj
-def logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def logs(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Fetch the logs of the project's services"""
     name = project.name()
-    given["raw"] |= given["no_log_prefix"]
-    request = pb.ServiceLogsRequest(options=log_options(given))
+    flags["raw"] |= flags["no_log_prefix"]
+    request = pb.ServiceLogsRequest(options=log_options(flags))
     client = options.connect()
     services = project.services(client, name, args)
     if not services:
@@ -306,4 +308,4 @@ def logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None
         request.reference = services[0].id
     else:
         request.service_label = stack_filter(name).values[0]
-    write_logs(client, request, given, services, only={service.id for service in services} if args else None)
+    write_logs(client, request, flags, services, only={service.id for service in services} if args else None)

@@ -30,7 +30,7 @@ from swarmlet.rules.data.volumes import is_path
 
 @attention.block()
 def import_project(
-    client: Client, application: Application, address: str, keys: Sequence[str], given: Mapping[str, Any]
+    client: Client, application: Application, address: str, keys: Sequence[str], flags: Mapping[str, Any]
 ) -> None:
     """Copies a project's data from the Docker Compose server at `address` into the swarm.
 
@@ -41,10 +41,10 @@ def import_project(
     require_feature("compose import", COMPOSE_IMPORT_LEVEL, client.get(pb.Cluster).feature_level)
     record = CommandRecord.on_stack(client, name, is_partial=True)
     translation, omissions = _translate(application, keys, read_swarm(client, name).deployed)
-    chosen = client.get(pb.Node, given["node"]) if given["node"] else None
+    chosen = client.get(pb.Node, flags["node"]) if flags["node"] else None
     server = OldServer(address, name)
     with server.opened(), record:
-        discovery = Discovery(server, translation, given["from_project"] or name, given["from_directory"])
+        discovery = Discovery(server, translation, flags["from_project"] or name, flags["from_directory"])
         discovery.search(keys)
         discovery.omissions += omissions
         nodes = client.find(pb.Node)
@@ -58,15 +58,15 @@ def import_project(
                 )
             else:
                 plan.append(placed)
-        importer = Importer(record.client, server, discovery.project, plan, given["replace"])
-        if given["dry_run"]:
+        importer = Importer(record.client, server, discovery.project, plan, flags["replace"])
+        if flags["dry_run"]:
             importer.preview()
         elif plan:
             importer.carry_out(swarm, record)
     attention.add(Notice(f"NOT brought: {omission}") for omission in discovery.omissions)
     if not plan:
         raise CliError(f"{server} has no data that can be brought for project {name}")
-    if not given["dry_run"]:
+    if not flags["dry_run"]:
         importer.conclude()
 
 

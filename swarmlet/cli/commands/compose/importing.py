@@ -27,7 +27,7 @@ from swarmlet.client.options import GlobalOptions
 @node_flag("The node that gets the data (default: the one that has it, else SERVER if it is a node)")
 @BoolFlag.option("--replace", help="Replace data that the services have written, and keep a copy of it")
 @click.pass_obj
-def import_data(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def import_data(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Bring the project's data from the server where Docker Compose ran it
 
     SERVER is ssh://user@host, or the socket of its Docker Engine. Stop the project there first. Volumes,
@@ -39,6 +39,6 @@ def import_data(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) 
     address, *keys = args
     if not address.startswith(("ssh://", "unix://", "/")):
         raise CliError("give the old server as ssh://user@host, or as unix:///var/run/docker.sock")
-    if given["from_directory"] and not given["from_directory"].startswith("/"):
+    if flags["from_directory"] and not flags["from_directory"].startswith("/"):
         raise CliError("--from-directory needs an absolute path")
-    import_project(options.connect(), project.read(keys), address, keys, given)
+    import_project(options.connect(), project.read(keys), address, keys, flags)

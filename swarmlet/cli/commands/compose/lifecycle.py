@@ -52,7 +52,7 @@ def change_state(
     client: Client,
     verb: str,
     keys: Sequence[str],
-    given: Mapping[str, Any],
+    flags: Mapping[str, Any],
     work: CommandRecord | None = None,
     *,
     are_dependencies: bool = False,
@@ -70,12 +70,14 @@ def change_state(
         services = _without_ended_tools(name, services, tasks, starts=verb != "stop")
         _warn_of_inactive(name, services)
     named = {service.spec.name for service in services if keys}
-    if named and verb == "restart" and not given["no_deps"]:
+    if named and verb == "restart" and not flags["no_deps"]:
         services = _with_dependents(project.services(client, name, ()), name, named)
     elif named and verb == "start":
         needs = needed_services(histories, name)
-        wanted = named.union(*(needs.get(service, ()) for service in named))
-        services = [service for service in project.services(client, name, ()) if service.spec.name in wanted]
+        needed_names = named.union(*(needs.get(service, ()) for service in named))
+        services = [
+            service for service in project.services(client, name, ()) if service.spec.name in needed_names
+        ]
     specs, starting, errors = [], [], []
     for service in services:
         history = histories[service.spec.name]
@@ -113,14 +115,14 @@ def change_state(
         elif verb == "stop" and mode.replicas:
             mode.replicas, mode.stopped_replicas = 0, mode.replicas
         specs.append(spec)
-    _check_timeout(given, services)
+    _check_timeout(flags, services)
     translation = bring_files(client, services, starting, histories) if verb != "stop" else None
     plan, state = result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop"))
     if translation is not None:
         # With new files it is a deployment, which "compose rollback" undoes.
         commit = check_commit(client, project.origin(), is_partial=True)
         plan = replace(plan, stack=replace(plan.stack, commit=commit), is_deployment=True)
-    carry_out(client, plan, state, given, work=work)
+    carry_out(client, plan, state, flags, work=work)
     if translation is not None:
         warn_of_stale_files(client, starting, translation)
     fail_with(errors)
@@ -170,14 +172,18 @@ def _without_ended_tools(
     """
     with_tasks = {task.service_id for task in tasks}
     started = (service for service in services if not service.spec.mode.replicated.stopped_replicas)
-    ended = [service for service in started if service.id in with_tasks and has_exited(service, tasks)]
+    exited_services = [
+        service for service in started if service.id in with_tasks and has_exited(service, tasks)
+    ]
     try:
         inactive = {service_name(name, key) for key in project.read(()).inactive}
     except SwarmletError:
-        inactive = {service.spec.name for service in ended if not has_failed_permanently(service, tasks)}
+        inactive = {
+            service.spec.name for service in exited_services if not has_failed_permanently(service, tasks)
+        }
         if starts and inactive:
             _warn_of_completed(inactive)
-    left_out = inactive & {service.spec.name for service in ended}
+    left_out = inactive & {service.spec.name for service in exited_services}
     return [service for service in services if service.spec.name not in left_out]
 
 
@@ -192,9 +198,9 @@ def _warn_of_inactive(name: str, services: Sequence[pb.Service]) -> None:
             warn([f"Including services whose profile is not enabled: {', '.join(keys)}"])
 
 
-def _check_timeout(given: Mapping[str, Any], services: Sequence[pb.Service]) -> None:
+def _check_timeout(flags: Mapping[str, Any], services: Sequence[pb.Service]) -> None:
     """Raises CliError if a service's stop grace period is below --timeout, and warns if it is above."""
-    timeout = given.get("timeout")
+    timeout = flags.get("timeout")
     if timeout is None:
         return
     seconds = {}
@@ -221,7 +227,9 @@ def check_images(client: Client, keys: Sequence[str], *, may_fail: bool) -> None
     services = {service.spec.name: service for service in project.services(client, project.name(), keys)}
     warn_of_edits(client, [*services.values()])
     specs = [deepcopy(service.spec) for service in services.values()]
-    found = put_images(client, specs, services, {"resolve_image": "always", "with_registry_auth": False})
+    pinned_images = put_images(
+        client, specs, services, {"resolve_image": "always", "with_registry_auth": False}
+    )
     problems = []
     for spec in specs:
         image, before = (
@@ -231,14 +239,15 @@ def check_images(client: Client, keys: Sequence[str], *, may_fail: bool) -> None
             problems.append(
                 f'service {spec.name} has a newer image: "swarmlet compose up --pull always" deploys {image}'
             )
-        elif found[spec.name].is_unreachable and not (may_fail or is_pushed(before)):
+        elif pinned_images[spec.name].is_unreachable and not (may_fail or is_pushed(before)):
             problems.append(
-                f"cannot tell whether service {spec.name} has a newer image: {found[spec.name].reason}"
+                f"cannot tell whether service {spec.name} has a newer image: "
+                f"{pinned_images[spec.name].reason}"
             )
     fail_with(problems)
 
 
-def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]) -> None:
+def take_down(work: CommandRecord, keys: Sequence[str], flags: Mapping[str, Any]) -> None:
     """Removes the project, or only these services and those that depend on them."""
     client, name, removal = work.client, project.name(), work.spec.removal
     for earlier in (abandoned.spec.removal for abandoned in work.left):
@@ -259,24 +268,26 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
         _warn_of_inactive(name, services)
     elif not removal.services:
         _warn_of_other_projects(client)
-    _check_timeout(given, services)
+    _check_timeout(flags, services)
     specs = [service.spec for service in services]
     removal.services[:] = sorted({*removal.services, *(spec.name for spec in specs)})
     removal.volumes[:] = sorted({*removal.volumes, *_own_sources(name, specs)})
-    own, foreign = _sources_in_files(client, name) if given["volumes"] and not keys else (set(), set())
-    removal.volumes[:] = sorted({*removal.volumes, *own})
-    to_delete = _own_volumes(client, name, removal) if given["volumes"] else []
+    project_volumes, foreign = (
+        _sources_in_files(client, name) if flags["volumes"] and not keys else (set(), set())
+    )
+    removal.volumes[:] = sorted({*removal.volumes, *project_volumes})
+    to_delete = _own_volumes(client, name, removal) if flags["volumes"] else []
     texts = [
         f"the data in volume {volume.name} on {volume.hostname} would be deleted" for volume in to_delete
     ]
     losses, warnings = [pb.Loss(kind=pb.LOSS_KIND_EMPTY_VOLUME, text=text) for text in texts], Warnings()
-    if not warnings.can_ask and not given["allow_data_loss"]:
+    if not warnings.can_ask and not flags["allow_data_loss"]:
         refuse_data_loss(losses, ALLOW_FLAG)
-    warnings.announce(losses, is_accepted=given["allow_data_loss"])
+    warnings.announce(losses, is_accepted=flags["allow_data_loss"])
     if keys:
-        remove_services(work, name, services, given["wait_timeout"])
+        remove_services(work, name, services, flags["wait_timeout"])
     else:
-        _remove_project(work, name, services, given)
+        _remove_project(work, name, services, flags)
 
     def remove(volume: pb.Volume) -> None:
         click.echo(f"Removing volume {volume.name} on {volume.hostname}")
@@ -285,18 +296,20 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
 
     fail_with(failures_of(remove, to_delete))
     tasks = [spec.task_template for spec in specs]
-    kept = {
+    kept_volumes = {
         source for task in tasks for source in (*written_volumes(task), *folder_names(task.container_spec))
     }
-    kept.update(removal.volumes, foreign)
-    if kept := {source for source in kept if not any(_matches(source, volume.name) for volume in to_delete)}:
-        click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
+    kept_volumes.update(removal.volumes, foreign)
+    if kept_volumes := {
+        source for source in kept_volumes if not any(_matches(source, volume.name) for volume in to_delete)
+    }:
+        click.echo(f'Keeping {describe_volumes(kept_volumes)}: "swarmlet volume rm" removes data')
     if paths := sorted({storage.source for task in tasks for storage in storages(task) if storage.is_path}):
         click.echo(f"Keeping {describe_paths(paths)}")
 
 
 def _remove_project(
-    work: CommandRecord, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]
+    work: CommandRecord, name: str, services: Sequence[pb.Service], flags: Mapping[str, Any]
 ) -> None:
     """Removes the project's stack, but keeps files that git does not track, and networks that others use."""
     client, removal = work.client, work.spec.removal
@@ -308,16 +321,16 @@ def _remove_project(
     }
     outdated = set(removal.config_ids) - used
     configs = [config for config in client.find(pb.Config, stack_filter(name)) if config.id not in outdated]
-    kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
-    kept_ids = {config.id for parts in kept.values() for config in parts}
+    kept_files = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
+    kept_ids = {config.id for parts in kept_files.values() for config in parts}
     removal.config_ids[:] = sorted({*outdated, *(config.id for config in configs)} - kept_ids)
     kept_ids |= _keep_used_versions(client, name, services, kept_ids)
     shared = _shared_networks(client, name)
-    remove_stacks(client, {name: work}, given["wait_timeout"], detach=False, kept_ids={*kept_ids, *shared})
+    remove_stacks(client, {name: work}, flags["wait_timeout"], detach=False, kept_ids={*kept_ids, *shared})
     if shared:
         click.echo(f"Keeping network {', '.join(sorted(shared.values()))}, which other services use")
-    if kept:
-        text = f"Keeping the files of {', '.join(sorted(kept))}, since git does not track all of them"
+    if kept_files:
+        text = f"Keeping the files of {', '.join(sorted(kept_files))}, since git does not track all of them"
         click.echo(one_line(f'{text}: "swarmlet stack rm {name}" removes them'))
 
 
@@ -341,8 +354,8 @@ def _shared_networks(client: Client, name: str) -> dict[str, str]:
     """Returns, by id, the names of the project's networks that services outside it use."""
     others = (other.spec for other in client.find(pb.Service) if other.spec.labels.get(STACK_LABEL) != name)
     used = {network.target for spec in others for network in (*spec.task_template.networks, *spec.networks)}
-    own = client.find(pb.Network, stack_filter(name))
-    return {network.id: network.spec.name for network in own if network.id in used}
+    project_networks = client.find(pb.Network, stack_filter(name))
+    return {network.id: network.spec.name for network in project_networks if network.id in used}
 
 
 def _warn_of_other_projects(client: Client) -> None:
@@ -360,8 +373,10 @@ def _own_sources(name: str, specs: Sequence[pb.ServiceSpec]) -> set[str]:
     Docker Compose does not delete those either.
     """
     mounts = [mount for spec in specs for mount in local_mounts(spec.task_template)]
-    own = {mount.source for mount in mounts if mount.volume_options.labels.get(STACK_LABEL) == name}
-    return {source for source in own if not source.startswith(f"{name}_dir-")}
+    project_sources = {
+        mount.source for mount in mounts if mount.volume_options.labels.get(STACK_LABEL) == name
+    }
+    return {source for source in project_sources if not source.startswith(f"{name}_dir-")}
 
 
 def _sources_in_files(client: Client, name: str) -> tuple[set[str], set[str]]:
@@ -380,8 +395,8 @@ def _sources_in_files(client: Client, name: str) -> tuple[set[str], set[str]]:
         volume.get("name") or f"{name}_{key}" for key, volume in volumes.items() if not volume.get("external")
     }
     sources &= {volume.name for volume in client.find(pb.Volume)}
-    own = sources & {f"{name}_{key}" for key in volumes} if is_renamed else sources
-    return own, sources - own
+    project_sources = sources & {f"{name}_{key}" for key in volumes} if is_renamed else sources
+    return project_sources, sources - project_sources
 
 
 def _own_volumes(client: Client, name: str, removal: pb.Removal) -> list[pb.Volume]:
@@ -390,14 +405,14 @@ def _own_volumes(client: Client, name: str, removal: pb.Removal) -> list[pb.Volu
         raise CliError(
             f'project {name} is not deployed: "swarmlet volume rm" removes the volumes it has left'
         )
-    names, own = set(removal.services), set(removal.volumes)
+    names, project_sources = set(removal.services), set(removal.volumes)
     others = (service.spec for service in client.find(pb.Service) if service.spec.name not in names)
-    own -= {mount.source for spec in others for mount in spec.task_template.container_spec.mounts}
+    project_sources -= {mount.source for spec in others for mount in spec.task_template.container_spec.mounts}
     volumes = client.find(pb.Volume)
     return [
         volume
         for volume in volumes
-        if volume.unnamed.service in names or any(_matches(source, volume.name) for source in own)
+        if volume.unnamed.service in names or any(_matches(source, volume.name) for source in project_sources)
     ]
 
 

@@ -27,9 +27,13 @@ def other_checkouts(client: Client, origin: Origin, stack: Stack) -> Iterator[No
         projects.setdefault(spec.labels.get(STACK_LABEL, ""), {})[spec.name] = spec
     for other in sorted(projects.keys() - {""}):
         outlines = {name: _outline(spec) for name, spec in projects[other].items()}
-        own = {service_name(other, key): _outline(spec) for key, spec in stack.services.items()}
-        is_whole = len(own) == len(outlines) or bool(stack.inactive)
-        if is_whole and own.items() <= outlines.items() and not _is_unrelated(client, origin, other):
+        local_outlines = {service_name(other, key): _outline(spec) for key, spec in stack.services.items()}
+        is_whole = len(local_outlines) == len(outlines) or bool(stack.inactive)
+        if (
+            is_whole
+            and local_outlines.items() <= outlines.items()
+            and not _is_unrelated(client, origin, other)
+        ):
             yield Notice(
                 f"Project {stack.name} is new and named after its folder, and project {other} has the same "
                 "services, images and mounts",

@@ -37,11 +37,11 @@ def warn_of_unowned(application: Application, entries: Sequence[Entry]) -> None:
     present, added = content.get(EXTENSION) or {}, as_lists(entries)
     keys = (owner.value for owner in Owner)
     lists = {key: [*map(str, present.get(key) or ()), *added.get(key, ())] for key in keys}
-    place = f"in place of the top-level {EXTENSION} of" if EXTENSION in content else "at the end of"
+    position = f"in place of the top-level {EXTENSION} of" if EXTENSION in content else "at the end of"
     paths = listed([entry.path for entry in entries[:_NAMES_MAX]], len(entries))
     notice = Notice(
         f"The Compose file does not say who owns {paths}",
-        f"{_MEANING}\nCheck these lines, and put them {place} {source.name}:",
+        f"{_MEANING}\nCheck these lines, and put them {position} {source.name}:",
         snippet=as_yaml({key: texts for key, texts in lists.items() if texts}),
     )
     attention.add([notice])

@@ -47,22 +47,24 @@ def name() -> str:
     """Returns the project's name. That needs no valid Compose file, and none at all if the name is given."""
     from swarmlet.compose.up.loading.discovery import checked_name
 
-    given = _options().project_name or os.environ.get("COMPOSE_PROJECT_NAME")
-    return checked_name(given) if given else origin().name
+    chosen_name = _options().project_name or os.environ.get("COMPOSE_PROJECT_NAME")
+    return checked_name(chosen_name) if chosen_name else origin().name
 
 
 def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service]:
     """Returns the stack's deployed services with these keys, or all. Raises CliError for a missing one."""
     from swarmlet.compose.up.names import service_name
 
-    found = {service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))}
-    if missing := [key for key in keys if service_name(stack, key) not in found]:
+    services_by_name = {
+        service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))
+    }
+    if missing := [key for key in keys if service_name(stack, key) not in services_by_name]:
         hint = (
             f'. If the files have it, "swarmlet compose up {missing[0]}" deploys it, and '
             f'"swarmlet compose run {missing[0]} COMMAND" runs a command with its volumes'
         )
         raise CliError(f"no such service in project {stack}: {', '.join(missing)}{hint}")
-    return [found[service_name(stack, key)] for key in keys] or [*found.values()]
+    return [services_by_name[service_name(stack, key)] for key in keys] or [*services_by_name.values()]
 
 
 def complete(ctx: click.Context, text: str) -> list[str]:

@@ -59,31 +59,31 @@ _NEED_FILES = ("build", "pull", "volume", "label", "cap_add", "cap_drop")
 """The flags that rule out falling back to the deployed spec."""
 
 
-def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> int:
+def run_once(client: Client, args: Sequence[str], flags: Mapping[str, Any]) -> int:
     """Runs the command in a one-off task, and returns its exit code. Raises SwarmletError and CliError."""
     name, key = project.name(), args[0]
-    request = run_request([service_name(name, key), *args[1:]], {**given, "node": ""})
+    request = run_request([service_name(name, key), *args[1:]], {**flags, "node": ""})
     services = client.find(pb.Service, stack_filter(name))
     deployed = next((service for service in services if service.spec.name == request.reference), None)
     level = client.get(pb.Cluster).feature_level
-    may_use_deployed = deployed is not None and not any(given[flag] for flag in _NEED_FILES)
+    may_use_deployed = deployed is not None and not any(flags[flag] for flag in _NEED_FILES)
     translation = None
     if not may_use_deployed or project.has_files():
         try:
             require_feature("running a service as the files have it", RUN_SPECS_LEVEL, level)
             # Standard output is the command's alone.
             with redirect_stdout(sys.stderr), attention.block():
-                prepared, translation = _prepare(client, key, given, is_deployed=deployed is not None)
+                prepared, translation = _prepare(client, key, flags, is_deployed=deployed is not None)
             request.service_spec.CopyFrom(prepared)
         except (SwarmletError, CliError) as error:
             if not may_use_deployed:
                 raise
             warn([f"WARNING: running {key} as it is deployed, NOT as the files have it: {first_line(error)}"])
-    if translation is None and not given["no_deps"]:
+    if translation is None and not flags["no_deps"]:
         with redirect_stdout(sys.stderr), attention.block():
-            _start_deployed_dependencies(client, key, given)
+            _start_deployed_dependencies(client, key, flags)
     spec = request.service_spec if request.HasField("service_spec") or deployed is None else deployed.spec
-    _protect_data(client, request, spec, level, is_allowed=given["allow_data_loss"])
+    _protect_data(client, request, spec, level, is_allowed=flags["allow_data_loss"])
     if translation is None:
         return Connection(client, request).run()
     # The node compares the files just before the task starts, and takes them back when it ends.
@@ -91,25 +91,25 @@ def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> i
 
 
 def _prepare(
-    client: Client, key: str, given: Mapping[str, Any], *, is_deployed: bool
+    client: Client, key: str, run_flags: Mapping[str, Any], *, is_deployed: bool
 ) -> tuple[pb.ServiceSpec, Translation]:
     """Sets up the image, networks, files and dependencies of a one-off task.
 
     Returns the task's spec and the translated project.
     """
-    application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, given))
+    application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, run_flags))
     attention.warn(project.warnings_of(application.project))
     stack = replace(translation.stack, is_project=True, set_variables=set_variables(application))
-    stack = replace(stack, resolutions={}) if given["pull"] else stack
-    flags = _deployment_flags(given)
+    stack = replace(stack, resolutions={}) if run_flags["pull"] else stack
+    flags = _deployment_flags(run_flags)
     # Ports and routes stay with the service.
     spec = deepcopy(stack.services[key])
     spec.ClearField("endpoint_spec")
-    own = with_only(replace(stack, services={**stack.services, key: spec}), [key])
-    dependencies = [] if given["no_deps"] else _dependencies(stack, key)
+    reduced_stack = with_only(replace(stack, services={**stack.services, key: spec}), [key])
+    dependencies = [] if run_flags["no_deps"] else _dependencies(stack, key)
     check_contexts(application, [key, *dependencies])
-    translation.check_volumes([key, *dependencies], allows_loss=given["allow_data_loss"])
-    if not given["allow_data_loss"]:
+    translation.check_volumes([key, *dependencies], allows_loss=run_flags["allow_data_loss"])
+    if not run_flags["allow_data_loss"]:
         _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)
         if application.all_services[key].get("volumes_from"):
             _check_anonymous_volumes(key, stack, swarm)
@@ -134,7 +134,7 @@ def _prepare(
         if not is_deployed:
             raise CliError(f"{error}\n--no-deps runs {key} without its dependencies") from None
         attention.warn([f"running {key} although a dependency is not up: {first_line(error)}"])
-    plan, state = plan_stack(client, with_builds(own, application, [key]), flags)
+    plan, state = plan_stack(client, with_builds(reduced_stack, application, [key]), flags)
     warn(map(one_line, news(plan, translation.mounts)))
     store_objects(client, plan, state)
     (change,) = plan.services
@@ -142,22 +142,22 @@ def _prepare(
     return with_ids(client, change), translation
 
 
-def _deployment_flags(given: Mapping[str, Any]) -> dict[str, Any]:
+def _deployment_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the flags with which the task's image is resolved, and its dependencies are started."""
     return {
-        "allow_data_loss": given["allow_data_loss"],
+        "allow_data_loss": flags["allow_data_loss"],
         "detach": False,
         "dry_run": False,
         "force": False,
         "prune": False,
-        "quiet": given["quiet"] or given["quiet_build"],
-        "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
-        "wait_timeout": given["wait_timeout"],
-        "with_registry_auth": given["with_registry_auth"],
+        "quiet": flags["quiet"] or flags["quiet_build"],
+        "resolve_image": RESOLUTIONS[flags["pull"] or "missing"],
+        "wait_timeout": flags["wait_timeout"],
+        "with_registry_auth": flags["with_registry_auth"],
     }
 
 
-def _start_deployed_dependencies(client: Client, key: str, given: Mapping[str, Any]) -> None:
+def _start_deployed_dependencies(client: Client, key: str, flags: Mapping[str, Any]) -> None:
     """Starts the stopped services that the deployed service depends on. A failure is only a warning."""
     name = project.name()
     stopped: list[str] = []
@@ -168,7 +168,7 @@ def _start_deployed_dependencies(client: Client, key: str, given: Mapping[str, A
         stopped = [histories[need].role.key for need in needs if _is_awaited(histories[need].service)]
     try:
         if stopped:
-            _start_stopped(client, stopped, _deployment_flags(given))
+            _start_stopped(client, stopped, _deployment_flags(flags))
     except (SwarmletError, CliError) as error:
         attention.warn([f"running {key} although a dependency is not up: {first_line(error)}"])
 
@@ -215,18 +215,18 @@ def _check_anonymous_volumes(key: str, stack: Stack, swarm: Swarm) -> None:
             attention.warn([problem])
 
 
-def _apply_flags(key: str, given: Mapping[str, Any], application: Application) -> None:
+def _apply_flags(key: str, flags: Mapping[str, Any], application: Application) -> None:
     """Adds the values of --cap-add, --cap-drop, --volume and --label to the service's definition."""
     service = application.project.section("services")[key]
-    additions = {flag: given[flag] for flag in ("cap_add", "cap_drop")}
-    additions["volumes"] = [_mount(application, text) for text in given["volume"]]
+    additions = {flag: flags[flag] for flag in ("cap_add", "cap_drop")}
+    additions["volumes"] = [_mount(application, text) for text in flags["volume"]]
     for field, added in additions.items():
         if added:
             service[field] = [*service.get(field, ()), *added]
-    if given["label"]:
+    if flags["label"]:
         service["labels"] = {
             **service.get("labels", {}),
-            **dict(label.partition("=")[::2] for label in given["label"]),
+            **dict(label.partition("=")[::2] for label in flags["label"]),
         }
 
 
@@ -253,10 +253,10 @@ def _mount(application: Application, text: str) -> dict[str, Any]:
 
 def _dependencies(stack: Stack, key: str) -> list[str]:
     """Returns the keys of the service's direct and indirect dependencies."""
-    found = list(stack.needs[key])
-    for dependency in found:
-        found += [need for need in stack.needs[dependency] if need not in found]
-    return found
+    dependency_keys = list(stack.needs[key])
+    for dependency in dependency_keys:
+        dependency_keys += [need for need in stack.needs[dependency] if need not in dependency_keys]
+    return dependency_keys
 
 
 def _start(
@@ -265,10 +265,10 @@ def _start(
     """Starts the stack's stopped services, and deploys the missing ones. The others stay."""
     deployed = {service.spec.name: service for service in swarm.services}
     present = {key: deployed[spec.name] for key, spec in stack.services.items() if spec.name in deployed}
-    listed = result_of(
+    stack_services = result_of(
         cluster_of(client)("list_services", filters=[stack_filter(stack.name)], status=True)
     ).services
-    idle = {service.id for service in listed if _is_awaited(service)}
+    idle = {service.id for service in stack_services if _is_awaited(service)}
     if stopped := [key for key, service in present.items() if service.id in idle]:
         _start_stopped(client, stopped, flags)
     warn_of_edits(client, [service for service in present.values() if service.id not in idle])
@@ -311,8 +311,8 @@ def _protect_data(
     is_allowed: bool,
 ) -> None:
     """Makes the data read-only if the task would be a second server on it."""
-    own = stack_filter(project.name())
-    services, tasks = client.find(pb.Service, own), client.find(pb.Task, own)
+    in_stack = stack_filter(project.name())
+    services, tasks = client.find(pb.Service, in_stack), client.find(pb.Task, in_stack)
     active = {task.service_id for task in tasks if not task.one_off and not is_terminal(task.status.state)}
     data = own_storages(spec)
     places = {storage.place for storage in data}
@@ -337,5 +337,5 @@ def _protect_data(
     for mount in request.service_spec.task_template.container_spec.mounts:
         mount.read_only |= is_remote(mount) and Storage.of(mount) in data
     hint = f'use "swarmlet compose exec", stop the service, or allow two writers with {ALLOW_FLAG}'
-    listed = ", ".join(map(str, data))
-    warn([f"Read-only, as this would be a second server beside {rival.name}: {listed}. To write, {hint}"])
+    data_text = ", ".join(map(str, data))
+    warn([f"Read-only, as this would be a second server beside {rival.name}: {data_text}. To write, {hint}"])

@@ -58,11 +58,11 @@ _flags = together(
 @_index_flag
 @_flags
 @click.pass_obj
-def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool, **given: Any) -> int:
+def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool, **flags: Any) -> int:
     """Execute a command in a running task of a service"""
     client = options.connect()
-    spec = exec_spec(args[1 + (args[1] == "--") :], _with_tty(given), detach=detach)
-    task_id = _running(client, args[0], given["index"])[0]
+    spec = exec_spec(args[1 + (args[1] == "--") :], _with_tty(flags), detach=detach)
+    task_id = _running(client, args[0], flags["index"])[0]
     return Connection(client, pb.ExecRequest(reference=task_id, spec=spec)).run()
 
 
@@ -86,7 +86,7 @@ def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool,
 @registry_auth_flag
 @_flags
 @click.pass_obj
-def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
+def run(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> int:
     """Run a command in a one-off task of a service, as the files have it
 
     Builds its image, sends its files and starts its dependencies; the service itself stays as it is.
@@ -95,8 +95,8 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
     """
     from swarmlet.cli.commands.compose.run import run_once
 
-    given["env_file"] += given["env_from_file"]
-    return run_once(options.connect(), args, _with_tty(given))
+    flags["env_file"] += flags["env_from_file"]
+    return run_once(options.connect(), args, _with_tty(flags))
 
 
 @click.command(
@@ -144,11 +144,11 @@ def cp(options: GlobalOptions, /, args: tuple[str, ...], index: int | None) -> N
             execute(_UNPACK, task_id, plain)
 
 
-def _with_tty(given: Mapping[str, Any]) -> dict[str, Any]:
+def _with_tty(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the flags with "tty" resolved: on by default at a terminal, and off with --no-tty."""
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
-    has_tty = is_terminal if given["tty"] is None else given["tty"]
-    return {**given, "tty": has_tty and not given["no_tty"]}
+    has_tty = is_terminal if flags["tty"] is None else flags["tty"]
+    return {**flags, "tty": has_tty and not flags["no_tty"]}
 
 
 def _running(client: Client, key: str, index: int | None) -> list[str]:
@@ -159,8 +159,8 @@ def _running(client: Client, key: str, index: int | None) -> list[str]:
     (service,) = project.services(client, project.name(), [key])
     tasks = client.find(pb.Task, pb.Filter(key="service", values=[service.id]))
     replicas = sorted((task for task in tasks if not task.one_off), key=lambda task: task.slot)
-    found = [task.id for task in replicas if is_running(task) and index in (None, task.slot)]
-    if not found:
+    task_ids = [task.id for task in replicas if is_running(task) and index in (None, task.slot)]
+    if not task_ids:
         raise CliError(
             f'service {key}{f".{index}" if index else ""} is not running: see "swarmlet compose ps"'
         )
@@ -168,7 +168,7 @@ def _running(client: Client, key: str, index: int | None) -> list[str]:
         from swarmlet.cli.commands.compose.edits import warn_of_edits
 
         warn_of_edits(client, [service])
-    return found
+    return task_ids
 
 
 def _without_special_modes(archive: IO[bytes], copy: IO[bytes]) -> None:

@@ -71,18 +71,20 @@ def lost_variables(
 
 def _recorded_variables(client: Client, stack: str) -> dict[str, Collection[str]]:
     """By service, the variables that had a value, if a deployment has recorded them."""
-    found: dict[str, Collection[str]] = {}
+    names_by_service: dict[str, Collection[str]] = {}
     # A swarm of an old feature level has no history.
     with suppress(FailedPrecondition, DaemonError):
         for name, history in result_of(read_histories(cluster_of(client), stack)).items():
             for deployment in (revision.deployment for revision in reversed(history.deployments)):
                 if deployment.HasField("variables"):
-                    found[name] = deployment.variables.names
+                    names_by_service[name] = deployment.variables.names
             # The service has those of the last deployment, even if that made no revision, or was undone.
-            made = [revision for revision in history.revisions if revision.deployment.id]
-            if (stored := history.service.dependencies.variables) and history.deployments[:1] == made[-1:]:
-                found[name] = {*found.get(name, ()), *stored}
-    return found
+            deployed_revisions = [revision for revision in history.revisions if revision.deployment.id]
+            if (stored := history.service.dependencies.variables) and history.deployments[
+                :1
+            ] == deployed_revisions[-1:]:
+                names_by_service[name] = {*names_by_service.get(name, ()), *stored}
+    return names_by_service
 
 
 def _definitions(keys: Collection[str], variables: Mapping[str, str]) -> dict[str, object]:
@@ -91,19 +93,19 @@ def _definitions(keys: Collection[str], variables: Mapping[str, str]) -> dict[st
     The result is empty if reading fails, as when a variable is part of another file's name.
     """
     try:
-        found = project.read([*keys], variables).project
+        compose_project = project.read([*keys], variables).project
     except SwarmletError:
         return {}
     definitions: dict[str, object] = {}
-    for key, service in found.section("services").items():
+    for key, service in compose_project.section("services").items():
         names = {DEFAULT_NETWORK, *_strings_in(service)}
         objects = [
             definition
             for kind in _SECTIONS
-            for name, definition in found.section(kind).items()
+            for name, definition in compose_project.section(kind).items()
             if name in names
         ]
-        definitions[key] = service, objects, found.section(EXTENSION)
+        definitions[key] = service, objects, compose_project.section(EXTENSION)
     return definitions
 
 

@@ -50,11 +50,11 @@ RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 
 @attention.block()
 def deploy_project(
-    options: GlobalOptions, application: Application, keys: Sequence[str], given: Mapping[str, Any]
+    options: GlobalOptions, application: Application, keys: Sequence[str], up_flags: Mapping[str, Any]
 ) -> None:
     """Deploys the Compose project as a stack.
 
-    `keys` are the services that the user has named, `given` the flags. Raises SwarmletError and CliError.
+    `keys` are the services that the user has named, `up_flags` the flags. Raises SwarmletError and CliError.
     """
     origin, selected = application.origin, application.project.section("services")
     names = [source.name for source in origin.sources]
@@ -66,44 +66,44 @@ def deploy_project(
         application.project.findings.check()
         if not selected:
             raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
-        _scale(selected, given["scale"])
+        _scale(selected, up_flags["scale"])
         client = options.connect()
         record = CommandRecord.on_stack(client, origin.name, is_partial=bool(keys))
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
-        changing = keys if keys and given["no_deps"] else [*selected]
+        changing = keys if keys and up_flags["no_deps"] else [*selected]
         translated = partial(
             translate,
             application,
             deployed,
-            removes_untracked=given["remove_untracked"],
-            built=() if given["no_build"] else changing,
+            removes_untracked=up_flags["remove_untracked"],
+            built=() if up_flags["no_build"] else changing,
         )
         translation = translated()
-        if translation.proposal and not (services or given["dry_run"]) and Warnings().can_ask:
+        if translation.proposal and not (services or up_flags["dry_run"]) and Warnings().can_ask:
             ask_for_owners(application, translation.proposal)
             translation = translated()
     finally:
         attention.warn(warnings_of(application.project))
-    asks = not given["dry_run"]
-    stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
-    stack = with_only(stack, keys) if keys and given["no_deps"] else stack
+    asks = not up_flags["dry_run"]
+    stack = replace(translation.stack, resolutions={}) if up_flags["pull"] else translation.stack
+    stack = with_only(stack, keys) if keys and up_flags["no_deps"] else stack
     lost = lost_variables(client, application, stack.services, services)
     _refuse_emptied(lost)
     attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])
     warn_of_unowned(application, translation.proposal)
-    translation.check_volumes(stack.services, allows_loss=given["allow_data_loss"])
+    translation.check_volumes(stack.services, allows_loss=up_flags["allow_data_loss"])
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
     if not services and origin.is_named_after_folder:
         attention.add(other_checkouts(client, origin, stack))
-    prune = given["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
+    prune = up_flags["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
     if not prune and not origin.is_set("COMPOSE_IGNORE_ORPHANS"):
         _note_orphans(stack, services)
     flags = {
         "prune": prune,
-        "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
-        "detach": given["detach"] and not given["wait"],
+        "resolve_image": RESOLUTIONS[up_flags["pull"] or "missing"],
+        "detach": up_flags["detach"] and not up_flags["wait"],
     }
     stack = replace(
         stack,
@@ -113,7 +113,7 @@ def deploy_project(
         set_variables=set_variables(application),
         overridden_name=origin.overridden_name,
     )
-    plan, state = plan_stack(client, stack, {**given, **flags})
+    plan, state = plan_stack(client, stack, {**up_flags, **flags})
     _confirm_defaults(lost, plan, asks=asks)
     # The plan's specs have the platforms of their images.
     networks = [*state.networks.values(), *(pb.Network(id=spec.name, spec=spec) for spec in plan.networks)]
@@ -124,13 +124,13 @@ def deploy_project(
         pins_paths=deployed.pins_paths,
         deployed=[service.spec for service in services],
     )
-    forced = (keys or selected) if given["force_recreate"] else ()
+    forced = (keys or selected) if up_flags["force_recreate"] else ()
     plan = result_of(plan_restarts(cluster_of(client), plan, state, forced))
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), nodes, forced)
-    for line in news(plan, translation.mounts, is_complete=given["dry_run"]):
-        click.echo(one_line(line), err=bool(given["template"]))
+    for line in news(plan, translation.mounts, is_complete=up_flags["dry_run"]):
+        click.echo(one_line(line), err=bool(up_flags["template"]))
     with record:
-        carry_out(client, plan, state, {**given, **flags}, claims.items(), work=record)
+        carry_out(client, plan, state, {**up_flags, **flags}, claims.items(), work=record)
     warn_of_stale_files(client, list(stack.services.values()), translation)
 
 
@@ -145,8 +145,8 @@ def _scale(services: Mapping[str, Any], flags: Sequence[str]) -> None:
 
 def _note_orphans(stack: Stack, deployed: Sequence[pb.Service]) -> None:
     """Warns of deployed services that the project's files no longer define."""
-    known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
-    if orphans := sorted({service.spec.name for service in deployed} - known):
+    defined_names = {*stack.inactive, *(spec.name for spec in stack.services.values())}
+    if orphans := sorted({service.spec.name for service in deployed} - defined_names):
         text = f"Found orphan services ({', '.join(orphans)}) for this project"
         attention.add([Notice(text, "--remove-orphans removes them")])
 

@@ -53,9 +53,11 @@ def or_config_network(
         # Workers refuse whatever concerns the swarm.
         if error.code not in (StatusCode.NOT_FOUND, StatusCode.FAILED_PRECONDITION):
             raise
-        known = config_networks(client)
-        found = [network for network in known if network.spec.name == reference]
-        found = found or [network for network in known if reference and network.id.startswith(reference)]
-        if len(found) != 1:
+        candidates = config_networks(client)
+        matches = [network for network in candidates if network.spec.name == reference]
+        matches = matches or [
+            network for network in candidates if reference and network.id.startswith(reference)
+        ]
+        if len(matches) != 1:
             raise
-        return of_node(found[0])
+        return of_node(matches[0])

@@ -88,8 +88,8 @@ def _print(
         write_rows(rows, _HEADERS)
         click.echo()
     networks, nodes = counted(len(diagnosis.network_ids), "network"), counted(len(diagnosis.node_ids), "node")
-    found = f"{counted(problems, 'problem')} found" if problems else "no problem found"
-    click.echo(f"{networks} on {nodes} checked: {found}")
+    verdict = f"{counted(problems, 'problem')} found" if problems else "no problem found"
+    click.echo(f"{networks} on {nodes} checked: {verdict}")
     return not problems
 
 

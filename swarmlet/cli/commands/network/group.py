@@ -92,31 +92,31 @@ def network() -> None:
     help="Subnet in CIDR format that represents a network segment",
 )
 @click.pass_obj
-def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def create(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Create a network"""
-    if given["config_only"] and given["config_from"]:
+    if flags["config_only"] and flags["config_from"]:
         raise CliError("a configuration network cannot depend on another configuration network")
-    if given["ipv4"] is False:
+    if flags["ipv4"] is False:
         raise CliError("IPv4 cannot be disabled: every network of the cluster has it, and IPv6 with --ipv6")
     spec = pb.NetworkSpec(
         name=args[0],
-        labels=_parse_key_values(given["label"]),
-        driver_configuration=pb.Driver(name=given["driver"], options=_parse_key_values(given["opt"])),
-        ipv6_enabled=given["ipv6"],
-        internal_only=given["internal"],
-        attachable=given["attachable"],
-        ingress=given["ingress"],
-        scope=given["scope"],
-        config_from=pb.ConfigFrom(network=given["config_from"]) if given["config_from"] else None,
+        labels=_parse_key_values(flags["label"]),
+        driver_configuration=pb.Driver(name=flags["driver"], options=_parse_key_values(flags["opt"])),
+        ipv6_enabled=flags["ipv6"],
+        internal_only=flags["internal"],
+        attachable=flags["attachable"],
+        ingress=flags["ingress"],
+        scope=flags["scope"],
+        config_from=pb.ConfigFrom(network=flags["config_from"]) if flags["config_from"] else None,
     )
-    spec.ipam_options.driver.name = given["ipam_driver"]
-    spec.ipam_options.driver.options.update(_parse_key_values(given["ipam_opt"]))
+    spec.ipam_options.driver.name = flags["ipam_driver"]
+    spec.ipam_options.driver.options.update(_parse_key_values(flags["ipam_opt"]))
     spec.ipam_options.configs.extend(
         _ipam_configs(
-            given["subnet"], given["ip_range"], given["gateway"], _parse_key_values(given["aux_address"])
+            flags["subnet"], flags["ip_range"], flags["gateway"], _parse_key_values(flags["aux_address"])
         )
     )
-    if given["config_only"]:
+    if flags["config_only"]:
         click.echo(create_config_network(options.of_one_node().connect(), spec).network_id)
         return
     response = options.connect().create(spec)
@@ -126,13 +126,13 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 
 def _parse_key_values(texts: Iterable[str]) -> dict[str, str]:
     """Parses `KEY=VALUE` or `KEY`. Raises CliError for one without a key."""
-    found = {}
+    pairs = {}
     for text in texts:
         key, _, value = text.partition("=")
         if not key:
             raise CliError(f'invalid option "{text}": want KEY=VALUE')
-        found[key] = value
-    return found
+        pairs[key] = value
+    return pairs
 
 
 def _ipam_configs(
@@ -211,29 +211,29 @@ def ls(
 ) -> None:
     """List networks"""
     client, desired = options.connect(), list(filters_of(filters))
-    found = [*client.find(pb.Network, *desired), *config_networks(client, desired)]
+    networks = [*client.find(pb.Network, *desired), *config_networks(client, desired)]
     rows = [
         _network_row(network, truncate=not no_trunc)
-        for network in sorted(found, key=lambda n: (natural_key(n.spec.name), n.id))
+        for network in sorted(networks, key=lambda n: (natural_key(n.spec.name), n.id))
     ]
     write_rows(rows, _HEADERS, ("ID", "Name", "Driver", "Scope"), template=template, quiet=quiet)
 
 
-def _network_row(found: pb.Network, *, truncate: bool) -> dict[str, Any]:
+def _network_row(swarm_network: pb.Network, *, truncate: bool) -> dict[str, Any]:
     from swarmlet.api.networkresource import network_resource
     from swarmlet.cli.output.format_template import label_fields
 
-    shown = network_resource(found)
+    resource = network_resource(swarm_network)
     return {
-        "ID": short_id(found.id) if truncate else found.id,
-        "Name": shown["Name"],
-        "Driver": shown["Driver"],
-        "Scope": shown["Scope"],
-        "IPv4": "true" if shown["EnableIPv4"] else "false",
-        "IPv6": "true" if shown["EnableIPv6"] else "false",
-        "Internal": "true" if shown["Internal"] else "false",
-        **label_fields(shown["Labels"] or {}),
-        "CreatedAt": shown["Created"],
+        "ID": short_id(swarm_network.id) if truncate else swarm_network.id,
+        "Name": resource["Name"],
+        "Driver": resource["Driver"],
+        "Scope": resource["Scope"],
+        "IPv4": "true" if resource["EnableIPv4"] else "false",
+        "IPv6": "true" if resource["EnableIPv6"] else "false",
+        "Internal": "true" if resource["Internal"] else "false",
+        **label_fields(resource["Labels"] or {}),
+        "CreatedAt": resource["Created"],
     }
 
 
@@ -251,22 +251,26 @@ def inspect_network(
         return or_config_network(client, reference, partial(of_swarm, client, reference), network_resource)
 
     def of_swarm(client: Client, reference: str) -> dict[str, Any]:
-        found = client.get(pb.Network, reference)
-        shown = resource_of(client, found)
+        swarm_network = client.get(pb.Network, reference)
+        resource = resource_of(client, swarm_network)
         if verbose:
-            shown["Services"] = network_services(found, client.find(pb.Service), client.find(pb.Task))
-        return shown
+            resource["Services"] = network_services(
+                swarm_network, client.find(pb.Service), client.find(pb.Task)
+            )
+        return resource
 
     inspect(options, args, fetch, template=template)
 
 
-def resource_of(client: Client, found: pb.Network) -> dict[str, Any]:
+def resource_of(client: Client, swarm_network: pb.Network) -> dict[str, Any]:
     """Returns Docker's JSON of a swarm network, with its containers."""
     from swarmlet.api.networkresource import network_resource
     from swarmlet.api.networks import takes_standalone_containers
 
     # The nodes know the containers that belong to no task.
-    return network_resource(found, client.find(pb.Node) if takes_standalone_containers(found) else ())
+    return network_resource(
+        swarm_network, client.find(pb.Node) if takes_standalone_containers(swarm_network) else ()
+    )
 
 
 @network.command("diagnose", usage="[OPTIONS] [NETWORK|SERVICE]", completes=_complete)

@@ -41,7 +41,7 @@ _complete = names("services")
 )
 @create_flags
 @click.pass_obj
-def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def create(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     from swarmlet.cli.commands.service.routes import require_options_level
     from swarmlet.cli.commands.service.spec import build_spec
     from swarmlet.cli.images.resolve import Lookup, resolve
@@ -53,29 +53,29 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
             "service go before the image",
             err=True,
         )
-    _warn_of_log_options(given)
-    spec = build_spec(given, image, command)
+    _warn_of_log_options(flags)
+    spec = build_spec(flags, image, command)
     container = spec.task_template.container_spec
-    container.pull_auth = _credentials(image, given)
+    container.pull_auth = _credentials(image, flags)
     client = options.connect()
-    require_options_level(client, given["route"])
+    require_options_level(client, flags["route"])
     resolve_files(client, container.secrets, container.configs)
     lookup = Lookup(image, container.pull_auth)
-    resolve(client, lookup, send_request=not given["no_resolve_image"])
+    resolve(client, lookup, send_request=not flags["no_resolve_image"])
     lookup.found.apply_to(spec.task_template)
     Warnings().announce(losses_of(client, specs=[spec]))
     response = client.create(spec, losses_shown=True)
     warn((*lookup.warnings, *response.warnings))
     click.echo(response.service_id)
     created = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
-    _wait(client, [created], given)
+    _wait(client, [created], flags)
 
 
 @click.command("scale", cls=Command, usage="SERVICE=REPLICAS [SERVICE=REPLICAS...]", completes=_complete)
 @detach_flag
 @wait_timeout_flag
 @click.pass_context
-def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
+def scale(ctx: click.Context, /, args: tuple[str, ...], **flags: Any) -> None:
     """Scale one or multiple replicated services"""
     from swarmlet.rules.services.scaling import set_replicas
 
@@ -84,8 +84,8 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
     errors: list[str] = []
     scaled = []
 
-    def edit(found: pb.Service, replicas: int) -> None:
-        set_replicas(found.spec, replicas)
+    def edit(stored_service: pb.Service, replicas: int) -> None:
+        set_replicas(stored_service.spec, replicas)
 
     client = options.connect()
     for reference, text in desired:
@@ -100,7 +100,7 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
             click.echo(f"{reference} scaled to {int(text)}")
             scaled.append(response.service)
     try:
-        _wait(client, scaled, given, accepts_pause=True)
+        _wait(client, scaled, flags, accepts_pause=True)
     except CliError as error:
         errors.append(str(error))
     fail_with(errors)
@@ -129,7 +129,7 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
 @update_flags
 @dry_run_flags
 @click.pass_obj
-def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def update(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     from swarmlet.cli.commands.service.routes import require_options_level
     from swarmlet.cli.commands.service.update import (
         apply_update,
@@ -138,51 +138,51 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         unmatched_removals,
     )
 
-    check_dry_run_flags(given)
-    if given["rollback"] and changed_beside_rollback(given):
+    check_dry_run_flags(flags)
+    if flags["rollback"] and changed_beside_rollback(flags):
         raise CliError("other flags may not be combined with --rollback")
-    _warn_of_log_options(given)
+    _warn_of_log_options(flags)
 
     lookup = None
-    typed = dict(given)
+    typed = dict(flags)
     no_effect_warnings: list[str] = []
 
-    def edit(found: pb.Service) -> None:
-        spec, before = found.spec, deepcopy(found)
+    def edit(stored_service: pb.Service) -> None:
+        spec, before = stored_service.spec, deepcopy(stored_service)
         no_effect_warnings[:] = [
             f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
-            for flag, position in unmatched_removals(spec, given)
+            for flag, position in unmatched_removals(spec, flags)
         ]
-        has_ports = found.endpoint.spec == spec.endpoint_spec
-        apply_update(spec, given, found.endpoint.ports if has_ports else ())
+        has_ports = stored_service.endpoint.spec == spec.endpoint_spec
+        apply_update(spec, flags, stored_service.endpoint.ports if has_ports else ())
         container = spec.task_template.container_spec
         if lookup is not None:
             lookup.found.apply_to(spec.task_template)
             container.pull_auth = lookup.login
             no_effect_warnings.extend(rebuild_warnings(client, [(before, spec)]))
-        elif given["with_registry_auth"]:
-            container.pull_auth = _credentials(container.image, given)
+        elif flags["with_registry_auth"]:
+            container.pull_auth = _credentials(container.image, flags)
 
     client = options.connect()
-    require_options_level(client, given["route_add"])
-    _resolve_networks(client, given)
-    resolve_files(client, given["secret_add"], given["config_add"])
+    require_options_level(client, flags["route_add"])
+    _resolve_networks(client, flags)
+    resolve_files(client, flags["secret_add"], flags["config_add"])
     warnings: Iterable[str] = ()
-    if (image := given["image"]) is not None:
+    if (image := flags["image"]) is not None:
         from swarmlet.cli.images.resolve import Lookup, rebuild_warnings, resolve
 
-        lookup = Lookup(image, _credentials(image, given), client.get(pb.Service, args[0]))
-        resolve(client, lookup, send_request=not given["no_resolve_image"])
+        lookup = Lookup(image, _credentials(image, flags), client.get(pb.Service, args[0]))
+        resolve(client, lookup, send_request=not flags["no_resolve_image"])
         warnings = lookup.warnings
-    if given["dry_run"]:
-        preview = _preview(client, args[0], None if given["rollback"] else edit)
+    if flags["dry_run"]:
+        preview = _preview(client, args[0], None if flags["rollback"] else edit)
         preview.warnings[:0] = (*warnings, *sorted(no_effect_warnings))
-        show_preview(preview, given)
+        show_preview(preview, flags)
         return
-    response = _roll_back(client, args[0]) if given["rollback"] else _update(client, args[0], edit)
+    response = _roll_back(client, args[0]) if flags["rollback"] else _update(client, args[0], edit)
     warn((*warnings, *sorted(no_effect_warnings)))
-    accepts_pause = not asks_for_revision(response.service, given)
-    _report_and_wait(client, args[0], response, given, accepts_pause=accepts_pause)
+    accepts_pause = not asks_for_revision(response.service, flags)
+    _report_and_wait(client, args[0], response, flags, accepts_pause=accepts_pause)
 
 
 @click.command("rollback", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete)
@@ -195,10 +195,10 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 )
 @wait_timeout_flag
 @click.pass_obj
-def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def rollback(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Revert changes to a service's configuration"""
     client = options.connect()
-    _report_and_wait(client, args[0], _roll_back(client, args[0], given["to"]), given)
+    _report_and_wait(client, args[0], _roll_back(client, args[0], flags["to"]), flags)
 
 
 @click.command("promote", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
@@ -206,13 +206,13 @@ def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> 
 @quiet_flag
 @wait_timeout_flag
 @click.pass_obj
-def promote(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def promote(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Let an update that is held at its canaries replace the other tasks"""
     client = options.connect()
 
     def begin(reference: str) -> None:
         """Promotes one service, and waits for it."""
-        _report_and_wait(client, reference, client.update(pb.Service, reference, promote=True), given)
+        _report_and_wait(client, reference, client.update(pb.Service, reference, promote=True), flags)
 
     for_each(args, begin)
 
@@ -223,14 +223,14 @@ def promote(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
 @quiet_flag
 @wait_timeout_flag
 @click.pass_obj
-def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def restart(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Replace the tasks of services as an update does: service update --force"""
 
-    def force(found: pb.Service) -> None:
+    def force(stored_service: pb.Service) -> None:
         """Marks the service for a forced update, and refuses or warns if that loses data."""
-        found.spec.task_template.force_update += 1
-        losses = losses_of(client, specs=[found.spec])
-        if not given["allow_data_loss"]:
+        stored_service.spec.task_template.force_update += 1
+        losses = losses_of(client, specs=[stored_service.spec])
+        if not flags["allow_data_loss"]:
             refuse_data_loss(losses, ALLOW_FLAG)
         warnings.announce(losses, is_accepted=True)
 
@@ -240,7 +240,7 @@ def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     def begin(reference: str) -> None:
         """Restarts one service, and waits for it."""
         _report_and_wait(
-            client, reference, client.update(pb.Service, reference, force, losses_shown=True), given
+            client, reference, client.update(pb.Service, reference, force, losses_shown=True), flags
         )
 
     for_each(args, begin)
@@ -250,9 +250,9 @@ def _update(client: Client, reference: str, edit: Callable[[pb.Service], None]) 
     """Updates the service with `edit`, after warning of any losses that this causes. Raises CliError."""
     warnings = Warnings()
 
-    def edit_and_warn(found: pb.Service) -> None:
-        edit(found)
-        warnings.announce(losses_of(client, specs=[found.spec]))
+    def edit_and_warn(stored_service: pb.Service) -> None:
+        edit(stored_service)
+        warnings.announce(losses_of(client, specs=[stored_service.spec]))
 
     response: pb.UpdateServiceResponse = client.update(
         pb.Service, reference, edit_and_warn, losses_shown=True
@@ -272,9 +272,9 @@ def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.
         request = pb.ListRevisionsRequest(reference=reference)
         revisions += client.read(client.control.ListRevisions, request).revisions
 
-    def announce(found: pb.Service) -> None:
-        spec, notes = rollback_target(found, revisions, number)
-        if revisions and revisions[-1].number == number and found.update_status.state not in PAUSED:
+    def announce(stored_service: pb.Service) -> None:
+        spec, notes = rollback_target(stored_service, revisions, number)
+        if revisions and revisions[-1].number == number and stored_service.update_status.state not in PAUSED:
             notes.append(f"revision {number} is the current one, so nothing changes")
         warnings.give(set(notes) - warnings.given, asks=False)
         warnings.announce(() if spec is None else losses_of(client, specs=[spec], is_rollback=True))
@@ -305,43 +305,43 @@ def _warn_of_log_options(flags: Mapping[str, Any]) -> None:
         warn(["WARNING: --log-opt is ignored without --log-driver: give the driver, and all of its options"])
 
 
-def _credentials(image: str, given: Mapping[str, Any]) -> bytes:
+def _credentials(image: str, flags: Mapping[str, Any]) -> bytes:
     """The credentials for the image's registry, if the nodes should get them."""
-    if not given["with_registry_auth"]:
+    if not flags["with_registry_auth"]:
         return b""
     from swarmlet.client.registry_auth import registry_auth
 
     return registry_auth(image)
 
 
-def _resolve_networks(client: Client, given: dict[str, Any]) -> None:
+def _resolve_networks(client: Client, flags: dict[str, Any]) -> None:
     """Replaces the network names of --network-add and --network-rm by ids, in place."""
-    for added in given["network_add"]:
+    for added in flags["network_add"]:
         added.target = client.get(pb.Network, added.target).id
-    given["network_rm"] = tuple(client.get(pb.Network, name).id for name in given["network_rm"])
+    flags["network_rm"] = tuple(client.get(pb.Network, name).id for name in flags["network_rm"])
 
 
 def _report_and_wait(
     client: Client,
     reference: str,
     response: pb.UpdateServiceResponse,
-    given: Mapping[str, Any],
+    flags: Mapping[str, Any],
     *,
     accepts_pause: bool = False,
 ) -> None:
     warn(response.warnings)
     click.echo(reference)
-    _wait(client, [response.service], given, accepts_pause=accepts_pause)
+    _wait(client, [response.service], flags, accepts_pause=accepts_pause)
 
 
 def _wait(
-    client: Client, services: Sequence[pb.Service], given: Mapping[str, Any], *, accepts_pause: bool = False
+    client: Client, services: Sequence[pb.Service], flags: Mapping[str, Any], *, accepts_pause: bool = False
 ) -> None:
     """Waits until the services have converged, unless --detach is given. Raises CliError."""
-    if not given["detach"]:
+    if not flags["detach"]:
         from swarmlet.cli.wait.progress import wait_for_services
 
-        quiet = bool(given.get("quiet"))
+        quiet = bool(flags.get("quiet"))
         wait_for_services(
-            client, services, timeout=given["wait_timeout"], quiet=quiet, accepts_pause=accepts_pause
+            client, services, timeout=flags["wait_timeout"], quiet=quiet, accepts_pause=accepts_pause
         )

@@ -64,21 +64,21 @@ _FLAGS = together(
 ENTRYPOINT = click.option("--entrypoint", type=Flag("command", parse_words), help="Overwrite the entrypoint")
 
 
-def exec_spec(command: Sequence[str], given: Mapping[str, Any], *, detach: bool = False) -> pb.ExecSpec:
+def exec_spec(command: Sequence[str], flags: Mapping[str, Any], *, detach: bool = False) -> pb.ExecSpec:
     """Builds an ExecSpec from the command and flags. Raises CliError for -it without a terminal."""
     from swarmlet.cli.commands.service.spec import environment
 
-    if not detach and given["interactive"] and given["tty"] and not sys.stdin.isatty():
+    if not detach and flags["interactive"] and flags["tty"] and not sys.stdin.isatty():
         raise CliError("the input device is not a TTY")
     return pb.ExecSpec(
         command=command,
-        env=[entry for entry in environment(given["env_file"], given["env"]) if "=" in entry],
-        user=given["user"],
-        dir=given["workdir"],
-        tty=given["tty"],
-        stdin=given["interactive"] and not detach,
+        env=[entry for entry in environment(flags["env_file"], flags["env"]) if "=" in entry],
+        user=flags["user"],
+        dir=flags["workdir"],
+        tty=flags["tty"],
+        stdin=flags["interactive"] and not detach,
         detach=detach,
-        privileged=given["privileged"],
+        privileged=flags["privileged"],
     )
 
 
@@ -92,12 +92,12 @@ def exec_spec(command: Sequence[str], given: Mapping[str, Any], *, detach: bool 
 @BoolFlag.option("-d", "--detach", help="Detached mode: run command in the background")
 @_FLAGS
 @click.pass_obj
-def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool, **given: Any) -> int:
+def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool, **flags: Any) -> int:
     """Execute a command in a running task, on whatever node it is
 
     For a service, the first running task is used; name another as SERVICE.SLOT.
     """
-    request = pb.ExecRequest(reference=args[0], spec=exec_spec(args[1:], given, detach=detach))
+    request = pb.ExecRequest(reference=args[0], spec=exec_spec(args[1:], flags, detach=detach))
     return Connection(options.connect(), request).run()
 
 
@@ -118,14 +118,14 @@ def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool,
 )
 @_FLAGS
 @click.pass_obj
-def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
+def run(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> int:
     """Run a command in a one-off task of a service
 
     The task has the service's image, environment, networks, secrets, configs and volumes, but
     not its ports, names and health check. It runs where the data of the first replica is; name
     another as SERVICE.SLOT. It is removed when this command ends, whose exit status is the task's.
     """
-    request = run_request(args, given)
+    request = run_request(args, flags)
     client, warnings = options.connect(), Warnings()
     is_rerun = not request.spec.command and not request.entrypoint
     if warnings.can_ask and is_rerun and (warning := _rerun_warning(client, request.reference)):
@@ -134,19 +134,19 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
     return Connection(client, request).run()
 
 
-def run_request(args: Sequence[str], given: Mapping[str, Any]) -> pb.RunTaskRequest:
+def run_request(args: Sequence[str], flags: Mapping[str, Any]) -> pb.RunTaskRequest:
     """Builds the request for a one-off task from SERVICE [COMMAND...] and the flags. Raises CliError."""
     reference, *command = args
     if command[:1] == ["--"]:
         del command[0]
-    elif command and command[0].startswith("-") and given["entrypoint"] is None:
+    elif command and command[0].startswith("-") and flags["entrypoint"] is None:
         raise CliError(
             f"{command[0]} comes after the service: flags go before it, and a command that begins "
             "with a dash goes after --"
         )
-    request = pb.RunTaskRequest(reference=reference, spec=exec_spec(command, given), node=given["node"])
-    if given["entrypoint"] is not None:
-        request.entrypoint.extend(given["entrypoint"] or [""])
+    request = pb.RunTaskRequest(reference=reference, spec=exec_spec(command, flags), node=flags["node"])
+    if flags["entrypoint"] is not None:
+        request.entrypoint.extend(flags["entrypoint"] or [""])
     return request
 
 

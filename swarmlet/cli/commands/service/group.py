@@ -91,7 +91,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     client = options.connect()
     services = client.find(pb.Service, *filters_of(filters), status=not quiet)
     write_services(services, template=template, quiet=quiet)
-    has_schedules = any(found.job_status.HasField("next_run") for found in services)
+    has_schedules = any(stored_service.job_status.HasField("next_run") for stored_service in services)
     if has_schedules and client.read(client.local.Info, pb.SwarmInfoRequest()).schedules_paused:
         echo(f"WARNING: {SCHEDULES_PAUSED}", err=True)
 
@@ -102,15 +102,18 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
 
     rows = [
         {
-            "ID": short_id(found.id),
-            "Name": found.spec.name,
-            "Mode": (found.spec.mode.WhichOneof("mode") or "replicated").replace("_", " "),
-            "Replicas": _replicas_column(found) + (_gate_suffix(found) or _pause_suffix(found, template)),
-            "Image": familiar_image(found.spec.task_template.container_spec.image),
-            "Ports": ingress_ports(found.endpoint.ports),
-            "Routes": ", ".join(route.host + route.path for route in found.spec.endpoint_spec.routes),
+            "ID": short_id(stored_service.id),
+            "Name": stored_service.spec.name,
+            "Mode": (stored_service.spec.mode.WhichOneof("mode") or "replicated").replace("_", " "),
+            "Replicas": _replicas_column(stored_service)
+            + (_gate_suffix(stored_service) or _pause_suffix(stored_service, template)),
+            "Image": familiar_image(stored_service.spec.task_template.container_spec.image),
+            "Ports": ingress_ports(stored_service.endpoint.ports),
+            "Routes": ", ".join(
+                route.host + route.path for route in stored_service.spec.endpoint_spec.routes
+            ),
         }
-        for found in sorted(services, key=lambda s: natural_key(s.spec.name))
+        for stored_service in sorted(services, key=lambda s: natural_key(s.spec.name))
     ]
     # Without routes, the columns and keys are Docker's.
     has_routes = any(row["Routes"] for row in rows) or ".Routes" in (template or "")
@@ -118,10 +121,10 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
     write_rows([{key: row[key] for key in headers} for row in rows], headers, template=template, quiet=quiet)
 
 
-def _replicas_column(found: pb.Service) -> str:
-    status = found.service_status
+def _replicas_column(stored_service: pb.Service) -> str:
+    status = stored_service.service_status
     counts = f"{status.running_tasks}/{status.desired_tasks}"
-    mode = found.spec.mode
+    mode = stored_service.spec.mode
     kind = mode.WhichOneof("mode")
     completions = {
         "replicated_job": mode.replicated_job.total_completions,
@@ -129,25 +132,25 @@ def _replicas_column(found: pb.Service) -> str:
     }
     if kind in completions:
         return f"{counts} ({status.completed_tasks}/{completions[kind]} completed)"
-    per_node = found.spec.task_template.placement.max_replicas
+    per_node = stored_service.spec.task_template.placement.max_replicas
     return f"{counts} (max {per_node} per node)" if per_node and kind == "replicated" else counts
 
 
-def _pause_suffix(found: pb.Service, template: str | None) -> str:
+def _pause_suffix(stored_service: pb.Service, template: str | None) -> str:
     """Returns a suffix for a paused update or rollback, except with --format, which scripts parse."""
     words = {
         pb.UPDATE_STATE_PAUSED: " (update paused)",
         pb.UPDATE_STATE_ROLLBACK_PAUSED: " (rollback paused)",
     }
-    return words.get(found.update_status.state, "") if template in (None, "", "table") else ""
+    return words.get(stored_service.update_status.state, "") if template in (None, "", "table") else ""
 
 
-def _gate_suffix(found: pb.Service) -> str:
+def _gate_suffix(stored_service: pb.Service) -> str:
     """Returns a suffix such as " (canary held)" if the update is in its pre_start or canary stage."""
-    state = found.update_status.state
-    if found.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+    state = stored_service.update_status.state
+    if stored_service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         return " (pre_start failed)" if state == pb.UPDATE_STATE_PAUSED else " (pre_start)"
-    if found.gate.stage == pb.ROLLOUT_STAGE_CANARY:
+    if stored_service.gate.stage == pb.ROLLOUT_STAGE_CANARY:
         words = {pb.UPDATE_STATE_HELD: " (canary held)", pb.UPDATE_STATE_PAUSED: " (canary failed)"}
         return words.get(state, " (canary)")
     return ""
@@ -165,7 +168,7 @@ def ps(
     filters: tuple[str, ...],
     no_trunc: bool,
     quiet: bool,
-    **given: Any,
+    **flags: Any,
 ) -> None:
     """List the tasks of one or more services"""
     from swarmlet.cli.output.tasks import write_tasks
@@ -179,7 +182,7 @@ def ps(
             if condition.key == "node":
                 condition.values[:] = [client.get(pb.Node, name).id for name in condition.values]
         tasks = client.find(pb.Task, *desired, pb.Filter(key="service", values=ids))
-        write_tasks(client, tasks, no_trunc=no_trunc or quiet, quiet=quiet, **given)
+        write_tasks(client, tasks, no_trunc=no_trunc or quiet, quiet=quiet, **flags)
     fail_with(errors)
 
 
@@ -200,12 +203,12 @@ def inspect_service(
     from swarmlet.api.defaults import with_defaults
 
     def fetch(client: Client, reference: str) -> pb.Service:
-        found = with_defaults(_get_service(client, reference))
-        for attachment in found.spec.task_template.networks if pretty else ():
+        stored_service = with_defaults(_get_service(client, reference))
+        for attachment in stored_service.spec.task_template.networks if pretty else ():
             # People know networks by name; one that is gone has only its id.
             with suppress(CliError):
                 attachment.target = client.get(pb.Network, attachment.target).spec.name
-        return found
+        return stored_service
 
     inspect(options, args, fetch, template=template, pretty=pretty)
 

@@ -59,8 +59,8 @@ def history(
     if revision is not None:
         entries = [entry for entry in entries if entry.revision.number == revision]
         if not entries:
-            known = f"{first} to {last}" if first < last else f"only {last}"
-            raise CliError(f"service {args[0]} has no revision {revision}: its history has {known}")
+            revision_range = f"{first} to {last}" if first < last else f"only {last}"
+            raise CliError(f"service {args[0]} has no revision {revision}: its history has {revision_range}")
         if not template:
             echo("\n".join(map(one_line, _details(entries[0], last, specs))))
             return

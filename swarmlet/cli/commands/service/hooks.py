@@ -113,7 +113,7 @@ def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, quie
     """List hooks"""
     client = options.connect()
     request = pb.ListWebhooksRequest(service_id=args[0] if args else "")
-    found = client.read(client.control.ListWebhooks, request).webhooks
+    webhooks = client.read(client.control.ListWebhooks, request).webhooks
     rows = [
         {
             "ID": webhook.id,
@@ -121,7 +121,7 @@ def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, quie
             "CreatedAt": f"{webhook.created_at.ToDatetime():%Y-%m-%d %H:%M}",
         }
         for webhook in sorted(
-            found, key=lambda webhook: (webhook.service_name, webhook.created_at.ToNanoseconds())
+            webhooks, key=lambda webhook: (webhook.service_name, webhook.created_at.ToNanoseconds())
         )
     ]
     write_rows(rows, _HEADERS, template=template, quiet=quiet)

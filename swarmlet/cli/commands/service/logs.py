@@ -55,38 +55,38 @@ log_flags = together(
 @click.command("logs", cls=Command, usage="[OPTIONS] SERVICE|TASK", completes=names("services"))
 @log_flags
 @click.pass_obj
-def service_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def service_logs(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Fetch the logs of a service or task
 
     A task is named as `service ps` does, by its slot (web.1), or by its ID.
     """
-    request = pb.ServiceLogsRequest(reference=args[0], options=log_options(given))
+    request = pb.ServiceLogsRequest(reference=args[0], options=log_options(flags))
     client = options.connect()
-    write_logs(client, request, given, [_service_of(client, args[0])])
+    write_logs(client, request, flags, [_service_of(client, args[0])])
 
 
 @click.command("logs", cls=Command, usage="[OPTIONS] STACK", completes=names("stacks"))
 @log_flags
 @click.pass_obj
-def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Fetch the logs of a stack's services
 
     With --follow also of those that the stack gets later.
     """
     chosen = stack_filter(args[0])
-    request = pb.ServiceLogsRequest(service_label=chosen.values[0], options=log_options(given))
+    request = pb.ServiceLogsRequest(service_label=chosen.values[0], options=log_options(flags))
     client = options.connect()
     services = client.find(pb.Service, chosen)
     if not services:
         raise CliError(f"nothing found in stack: {args[0]}")
-    write_logs(client, request, given, services)
+    write_logs(client, request, flags, services)
 
 
-def log_options(given: Mapping[str, Any]) -> pb.LogOptions:
+def log_options(flags: Mapping[str, Any]) -> pb.LogOptions:
     """Builds the log options from the flags. Raises CliError for an invalid --tail or --since."""
-    tail, since = given["tail"], given["since"]
+    tail, since = flags["tail"], flags["since"]
     options = pb.LogOptions(
-        follow=given["follow"], stdout=True, stderr=True, tail=ALL_LINES, details=given["details"]
+        follow=flags["follow"], stdout=True, stderr=True, tail=ALL_LINES, details=flags["details"]
     )
     flag = "--tail"
     try:
@@ -103,7 +103,7 @@ def log_options(given: Mapping[str, Any]) -> pb.LogOptions:
 def write_logs(
     client: Client,
     request: pb.ServiceLogsRequest,
-    given: Mapping[str, Any],
+    flags: Mapping[str, Any],
     services: Sequence[pb.Service],
     only: Container[str] | None = None,
 ) -> None:
@@ -115,7 +115,7 @@ def write_logs(
     When the leader that collects the lines is lost, the next one continues from there. Exits with status 1 if
     lines are missing. With `follow`, the lines of a node that has reconnected do not count as missing.
     """
-    prefix = _prefixes(client, given, services)
+    prefix = _prefixes(client, flags, services)
     position = LogPosition(request.options, datetime.now(UTC))
     has_begun = is_incomplete = False
     reported: set[str] = set()
@@ -147,7 +147,7 @@ def write_logs(
 
     follows = request.options.follow
     for line in chain(by_time(lines(history_only=follows)), lines()):
-        _write(line, prefix, given)
+        _write(line, prefix, flags)
     if is_incomplete or (reported and not follows):
         raise click.exceptions.Exit(1)
 
@@ -200,14 +200,14 @@ def _service_of(client: Client, reference: str) -> pb.Service:
 
 
 def _prefixes(
-    client: Client, given: Mapping[str, Any], services: Sequence[pb.Service]
+    client: Client, flags: Mapping[str, Any], services: Sequence[pb.Service]
 ) -> Callable[[pb.LogLine], str]:
     """Returns a function that gives a log line its "service.slot.task@node | " prefix."""
-    if given["raw"]:
+    if flags["raw"]:
         return lambda _line: ""
-    names = Names() if given["no_resolve"] else Names.fetch(client)
+    names = Names() if flags["no_resolve"] else Names.fetch(client)
     width = max(len(f"{names.service(s.id)}.{s.spec.mode.replicated.replicas}") for s in services)
-    known: dict[tuple[str, str], str] = {}
+    prefix_cache: dict[tuple[str, str], str] = {}
 
     def slot_of(task_id: str) -> int | str:
         try:
@@ -219,23 +219,23 @@ def _prefixes(
 
     def prefix(line: pb.LogLine) -> str:
         key = (line.task_id, line.node_id)
-        if key not in known:
+        if key not in prefix_cache:
             name = f"{names.service(line.service_id)}.{slot_of(line.task_id)}"
             pad = " " * (width - len(name))
-            if not given["no_task_ids"]:
-                name += f".{line.task_id if given['no_trunc'] else short_id(line.task_id)}"
-            known[key] = f"{name}@{names.node(line.node_id)}{pad}    | "
-        return known[key]
+            if not flags["no_task_ids"]:
+                name += f".{line.task_id if flags['no_trunc'] else short_id(line.task_id)}"
+            prefix_cache[key] = f"{name}@{names.node(line.node_id)}{pad}    | "
+        return prefix_cache[key]
 
     return prefix
 
 
-def _write(line: pb.LogLine, prefix: Callable[[pb.LogLine], str], given: Mapping[str, Any]) -> None:
+def _write(line: pb.LogLine, prefix: Callable[[pb.LogLine], str], flags: Mapping[str, Any]) -> None:
     """Prints a log line to stdout or stderr, with its prefix and the requested timestamp and details."""
     out = sys.stderr if line.stream == pb.LOG_STREAM_STDERR else sys.stdout
-    head = f"{_format_timestamp(line)} " if given["timestamps"] else ""
+    head = f"{_format_timestamp(line)} " if flags["timestamps"] else ""
     head += prefix(line)
-    if given["details"]:
+    if flags["details"]:
         head += ",".join(f"{key}={value}" for key, value in sorted(line.details.items())) + " "
     click.echo(one_line(head).encode() + line.data, file=out)
 

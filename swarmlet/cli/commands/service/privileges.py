@@ -20,14 +20,14 @@ def parse_gpus(text: str) -> list[pb.DeviceRequest]:
     if text == "none":
         return []
     request = pb.DeviceRequest(capabilities=["gpu"])
-    given: set[str] = set()
+    seen_keys: set[str] = set()
     for field in parse_fields(text):
         key, equals, value = field.partition("=")
         if not equals:
             key, value = "count", key
-        if key in given:
+        if key in seen_keys:
             raise ValueError(f"gpu request key '{key}' can be specified only once")
-        given.add(key)
+        seen_keys.add(key)
         if key == "count":
             request.count = _count(value)
         elif key == "device":
@@ -40,7 +40,7 @@ def parse_gpus(text: str) -> list[pb.DeviceRequest]:
             request.options.update(option.partition("=")[::2] for option in value.split(","))
         else:
             raise ValueError(f"unexpected key '{key}' in '{field}'")
-    if not given & {"count", "device"}:
+    if not seen_keys & {"count", "device"}:
         request.count = 1
     return [request]
 
@@ -59,18 +59,18 @@ def parse_credential_spec(text: str) -> pb.CredentialSpec:
     return pb.CredentialSpec(config=text)
 
 
-def set_privileges(container: pb.ContainerSpec, given: Mapping[str, Any]) -> None:
+def set_privileges(container: pb.ContainerSpec, flags: Mapping[str, Any]) -> None:
     """Applies the privilege flags. Raises CliError for an unknown security option."""
-    if given["privileged"] is not None:
-        container.privileges.privileged = given["privileged"]
-    if given["gpus"] is not None:
+    if flags["privileged"] is not None:
+        container.privileges.privileged = flags["privileged"]
+    if flags["gpus"] is not None:
         del container.privileges.device_requests[:]
-        container.privileges.device_requests.extend(given["gpus"])
-    if given["credential_spec"] is not None:
-        container.privileges.credential_spec.CopyFrom(given["credential_spec"])
-    if given["security_opt"]:
+        container.privileges.device_requests.extend(flags["gpus"])
+    if flags["credential_spec"] is not None:
+        container.privileges.credential_spec.CopyFrom(flags["credential_spec"])
+    if flags["security_opt"]:
         try:
-            set_security_options(container.privileges, given["security_opt"], "--security-opt", _read_file)
+            set_security_options(container.privileges, flags["security_opt"], "--security-opt", _read_file)
         except ValueError as error:
             raise CliError(str(error)) from None
 

@@ -36,9 +36,15 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> No
     """
     client = options.connect()
     services = client.find(pb.Service)
-    replicated = [found for found in services if found.spec.mode.WhichOneof("mode") == "replicated"]
-    id_prefixes = tuple(set(args).difference(found.spec.name for found in services))
-    named = [found for found in replicated if found.spec.name in args or found.id.startswith(id_prefixes)]
+    replicated = [
+        candidate for candidate in services if candidate.spec.mode.WhichOneof("mode") == "replicated"
+    ]
+    id_prefixes = tuple(set(args).difference(candidate.spec.name for candidate in services))
+    named = [
+        candidate
+        for candidate in replicated
+        if candidate.spec.name in args or candidate.id.startswith(id_prefixes)
+    ]
     _announce_stops(named if args else replicated)
     requested: list[pb.Service] = []
 
@@ -46,7 +52,7 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> No
         requested.append(client.update(pb.Service, reference, rebalance=True).service)
         click.echo(reference)
 
-    errors = failures_of(request, args or [found.spec.name for found in replicated])
+    errors = failures_of(request, args or [candidate.spec.name for candidate in replicated])
     if requested and not detach:
         errors += _wait(client, requested)
     fail_with(errors)

@@ -52,8 +52,8 @@ def update_routes(endpoint: pb.EndpointSpec, added: Iterable[pb.Route], removed:
     before = {route_name(route): route for route in endpoint.routes}
     routes = dict(before)
     for route in removed:
-        found = before.get(route_name(route))
-        if found is None or route.target_port not in (0, found.target_port):
+        existing_route = before.get(route_name(route))
+        if existing_route is None or route.target_port not in (0, existing_route.target_port):
             named = route_text(route) if route.target_port else route_name(route)
             existing = ", ".join(map(route_text, endpoint.routes)) or "none"
             raise CliError(f"the service has no route {named}; it has {existing}")

@@ -1,6 +1,6 @@
 """Builds from the flags of `service create` the ServiceSpec that Docker's client would send.
 
-`Given` holds the flags' values by parameter name; absent flags are None or (). Nothing here fills in the
+`Flags` holds the flags' values by parameter name; absent flags are None or (). Nothing here fills in the
 cluster's defaults or resolves names: control does.
 """
 
@@ -25,7 +25,7 @@ from swarmlet.util.textfile import decode
 
 AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"
 
-Given = Mapping[str, Any]
+Flags = Mapping[str, Any]
 
 # These map a flag's name to the field that takes its value unchanged.
 _HEALTH = {
@@ -86,67 +86,67 @@ _SCHEDULE = {
 }
 
 
-def build_spec(given: Given, image: str, args: Sequence[str]) -> pb.ServiceSpec:
+def build_spec(flags: Flags, image: str, args: Sequence[str]) -> pb.ServiceSpec:
     """Builds a new service's spec from the flags. Raises CliError for flags that contradict each other."""
-    spec = pb.ServiceSpec(name=given["name"] or "", mode=_mode(given))
-    set_schedule(spec.mode, given)
-    spec.labels.update(key_values(given["label"]))
+    spec = pb.ServiceSpec(name=flags["name"] or "", mode=_mode(flags))
+    set_schedule(spec.mode, flags)
+    spec.labels.update(key_values(flags["label"]))
     spec.endpoint_spec.mode = pb.ENDPOINT_MODE_VIP
-    set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
-    for ports in given["publish"]:
+    set_given(spec.endpoint_spec, flags, {"endpoint_mode": "mode"})
+    for ports in flags["publish"]:
         spec.endpoint_spec.ports.extend(ports)
-    spec.endpoint_spec.routes.extend(given["route"])
-    set_rollouts(spec, given)
-    set_budget(spec, given)
-    set_given(spec, given, SERVICE)
-    set_backup(spec, given)
+    spec.endpoint_spec.routes.extend(flags["route"])
+    set_rollouts(spec, flags)
+    set_budget(spec, flags)
+    set_given(spec, flags, SERVICE)
+    set_backup(spec, flags)
     task = spec.task_template
-    _fill_container(task.container_spec, given, image, args)
-    set_resources(task.resources, given)
+    _fill_container(task.container_spec, flags, image, args)
+    set_resources(task.resources, flags)
     task.resources.limits.SetInParent()
     task.resources.reservations.SetInParent()
-    task.resources.reservations.generic_resources.extend(given["generic_resource"])
-    set_restart(task, given)
+    task.resources.reservations.generic_resources.extend(flags["generic_resource"])
+    set_restart(task, flags)
     task.placement.SetInParent()
-    task.placement.constraints.extend(given["constraint"])
-    task.placement.preferences.extend(given["placement_pref"])
-    set_given(task.placement, given, PLACEMENT)
-    set_log_driver(task, given)
-    task.networks.extend(sorted(given["network"], key=lambda network: str(network.target)))
+    task.placement.constraints.extend(flags["constraint"])
+    task.placement.preferences.extend(flags["placement_pref"])
+    set_given(task.placement, flags, PLACEMENT)
+    set_log_driver(task, flags)
+    task.networks.extend(sorted(flags["network"], key=lambda network: str(network.target)))
     return spec
 
 
-def _fill_container(container: pb.ContainerSpec, given: Given, image: str, args: Sequence[str]) -> None:
+def _fill_container(container: pb.ContainerSpec, flags: Flags, image: str, args: Sequence[str]) -> None:
     container.image = with_tag(image)
     container.args.extend(args)
-    container.command.extend(given["entrypoint"] or ())
-    container.env.extend(environment(given["env_file"], given["env"]))
-    container.labels.update(key_values(given["container_label"]))
-    container.groups.extend(given["group"])
-    container.mounts.extend(given["mount"])
-    container.hosts.extend(given["host"])
+    container.command.extend(flags["entrypoint"] or ())
+    container.env.extend(environment(flags["env_file"], flags["env"]))
+    container.labels.update(key_values(flags["container_label"]))
+    container.groups.extend(flags["group"])
+    container.mounts.extend(flags["mount"])
+    container.hosts.extend(flags["host"])
     # Docker's client always sends it.
     container.init = False
     container.dns_config.SetInParent()
-    container.dns_config.nameservers.extend(given["dns"])
-    container.dns_config.search.extend(given["dns_search"])
-    container.dns_config.options.extend(given["dns_option"])
-    container.sysctls.update(key_values(given["sysctl"]))
-    container.ulimits.extend(sorted({u.name: u for u in given["ulimit"]}.values(), key=lambda u: str(u.name)))
-    container.secrets.extend(_distinct(given["secret"], "secret"))
-    container.configs.extend(_distinct(given["config"], "config"))
-    added = capabilities(given["cap_add"])
+    container.dns_config.nameservers.extend(flags["dns"])
+    container.dns_config.search.extend(flags["dns_search"])
+    container.dns_config.options.extend(flags["dns_option"])
+    container.sysctls.update(key_values(flags["sysctl"]))
+    container.ulimits.extend(sorted({u.name: u for u in flags["ulimit"]}.values(), key=lambda u: str(u.name)))
+    container.secrets.extend(_distinct(flags["secret"], "secret"))
+    container.configs.extend(_distinct(flags["config"], "config"))
+    added = capabilities(flags["cap_add"])
     container.capability_add.extend(sorted(added))
-    container.capability_drop.extend(sorted(capabilities(given["cap_drop"]) - added))
-    set_given(container, given, CONTAINER)
-    set_privileges(container, given)
-    if given["device"]:
-        container.privileges.devices.extend(given["device"])
-    set_health(container, given)
+    container.capability_drop.extend(sorted(capabilities(flags["cap_drop"]) - added))
+    set_given(container, flags, CONTAINER)
+    set_privileges(container, flags)
+    if flags["device"]:
+        container.privileges.devices.extend(flags["device"])
+    set_health(container, flags)
 
 
-def _is_any_given(given: Given, flags: Iterable[str]) -> bool:
-    return any(given[flag] is not None for flag in flags)
+def _is_any_given(flags: Flags, names: Iterable[str]) -> bool:
+    return any(flags[flag] is not None for flag in names)
 
 
 def set_autoscale(mode: pb.ServiceMode, autoscale: pb.Autoscale) -> None:
@@ -160,19 +160,19 @@ def set_autoscale(mode: pb.ServiceMode, autoscale: pb.Autoscale) -> None:
     mode.replicated.replicas = min(max(mode.replicated.replicas, autoscale.min), autoscale.max)
 
 
-def _mode(given: Given) -> pb.ServiceMode:
+def _mode(flags: Flags) -> pb.ServiceMode:
     """Builds the service mode from --mode, --replicas and related flags. Raises CliError if they conflict."""
-    mode = given["mode"] or "replicated"
-    replicas, concurrent = given["replicas"], given["max_concurrent"]
+    mode = flags["mode"] or "replicated"
+    replicas, concurrent = flags["replicas"], flags["max_concurrent"]
     if mode not in ("replicated", "global", "replicated-job", "global-job"):
         raise CliError(
             f"Unknown mode: {mode}, only replicated, global, replicated-job and global-job supported"
         )
     if mode.startswith("global") and replicas is not None:
         raise CliError("replicas can only be used with replicated or replicated-job mode")
-    if mode.startswith("global") and given["replicas_max_per_node"]:
+    if mode.startswith("global") and flags["replicas_max_per_node"]:
         raise CliError("replicas-max-per-node can only be used with replicated or replicated-job mode")
-    if mode != "replicated" and given["autoscale"]:
+    if mode != "replicated" and flags["autoscale"]:
         raise CliError(AUTOSCALE_REFUSAL)
     if mode != "replicated-job" and concurrent is not None:
         raise CliError("max-concurrent can only be used with replicated-job mode")
@@ -185,8 +185,8 @@ def _mode(given: Given) -> pb.ServiceMode:
         return pb.ServiceMode(global_job=pb.GlobalJobMode())
     if mode == "replicated":
         mode_message = pb.ServiceMode(replicated=pb.ReplicatedMode(replicas=replicas))
-        if given["autoscale"]:
-            set_autoscale(mode_message, given["autoscale"])
+        if flags["autoscale"]:
+            set_autoscale(mode_message, flags["autoscale"])
         return mode_message
     return pb.ServiceMode(
         replicated_job=pb.ReplicatedJobMode(
@@ -195,17 +195,17 @@ def _mode(given: Given) -> pb.ServiceMode:
     )
 
 
-def set_schedule(mode: pb.ServiceMode, given: Given) -> None:
+def set_schedule(mode: pb.ServiceMode, flags: Flags) -> None:
     """Applies the --cron* flags. Raises CliError if the service is no job, or would have no schedule."""
-    if not _is_any_given(given, _SCHEDULE):
+    if not _is_any_given(flags, _SCHEDULE):
         return
     if not is_job(mode):
         raise CliError("cron can only be used with replicated-job or global-job mode")
     job = job_of(mode)
-    if given["cron"] is None and not job.HasField("schedule"):
+    if flags["cron"] is None and not job.HasField("schedule"):
         raise CliError("cron-concurrency, cron-missed and cron-timezone can only be used with cron")
     job.schedule.SetInParent()
-    set_given(job.schedule, given, _SCHEDULE)
+    set_given(job.schedule, flags, _SCHEDULE)
 
 
 def environment(files: Sequence[str], entries: Iterable[str]) -> list[str]:
@@ -239,96 +239,96 @@ def _env_files(paths: Sequence[str]) -> Iterable[str]:
         warn(findings.warnings())
 
 
-def set_health(container: pb.ContainerSpec, given: Given) -> None:
+def set_health(container: pb.ContainerSpec, flags: Flags) -> None:
     """Applies --health-* and --no-healthcheck. Raises CliError if both are given."""
     health = container.healthcheck
-    is_changed = _is_any_given(given, ("health_cmd", *_HEALTH))
-    if given["no_healthcheck"]:
+    is_changed = _is_any_given(flags, ("health_cmd", *_HEALTH))
+    if flags["no_healthcheck"]:
         if is_changed:
             raise CliError("--no-healthcheck conflicts with --health-* options")
         health.CopyFrom(pb.HealthConfig(test=["NONE"]))
-    elif is_changed or given["no_healthcheck"] is not None:
+    elif is_changed or flags["no_healthcheck"] is not None:
         if list(health.test) == ["NONE"]:
             del health.test[:]
-        if given["health_cmd"] is not None:
-            health.test[:] = ["CMD-SHELL", given["health_cmd"]] if given["health_cmd"] else []
-        set_given(health, given, _HEALTH)
+        if flags["health_cmd"] is not None:
+            health.test[:] = ["CMD-SHELL", flags["health_cmd"]] if flags["health_cmd"] else []
+        set_given(health, flags, _HEALTH)
 
 
-def set_resources(resources: pb.ResourceRequirements, given: Given) -> None:
+def set_resources(resources: pb.ResourceRequirements, flags: Flags) -> None:
     limits = {"limit_cpu": "nano_cpus", "limit_memory": "memory_bytes", "limit_pids": "pids"}
-    set_given(resources.limits, given, limits)
-    set_given(resources.reservations, given, {"reserve_cpu": "nano_cpus", "reserve_memory": "memory_bytes"})
-    set_given(resources, given, {"memory_swap": "swap_bytes", "memory_swappiness": "memory_swappiness"})
+    set_given(resources.limits, flags, limits)
+    set_given(resources.reservations, flags, {"reserve_cpu": "nano_cpus", "reserve_memory": "memory_bytes"})
+    set_given(resources, flags, {"memory_swap": "swap_bytes", "memory_swappiness": "memory_swappiness"})
 
 
-def set_restart(task: pb.TaskSpec, given: Given) -> None:
+def set_restart(task: pb.TaskSpec, flags: Flags) -> None:
     """Applies the --restart-* flags, on top of the default policy if the task has none."""
-    if not _is_any_given(given, _RESTART):
+    if not _is_any_given(flags, _RESTART):
         return
     policy = task.restart_policy
     if not task.HasField("restart_policy"):
         policy.condition = pb.RESTART_CONDITION_ANY
         policy.delay_ns = RESTART_DELAY_NS
         policy.max_attempts = 0
-    set_given(policy, given, _RESTART)
+    set_given(policy, flags, _RESTART)
 
 
-def set_rollouts(spec: pb.ServiceSpec, given: Given) -> None:
+def set_rollouts(spec: pb.ServiceSpec, flags: Flags) -> None:
     """Applies the update, rollback, canary and pre-start flags. Raises CliError for a job's rollout flags."""
     for prefix, config in (("update", spec.update_config), ("rollback", spec.rollback_config)):
         fields = {f"{prefix}_{flag}": name for flag, name in _ROLLOUT.items()}
-        if not _is_any_given(given, fields):
+        if not _is_any_given(flags, fields):
             continue
         if is_job(spec.mode):
             raise CliError("update and rollback configuration is not supported for jobs")
         if not spec.HasField(f"{prefix}_config"):  # type: ignore[arg-type]
             config.parallelism = 1
             config.monitor_ns = UPDATE_MONITOR_NS
-        set_given(config, given, fields)
-    if given["update_canary"] == 0:
+        set_given(config, flags, fields)
+    if flags["update_canary"] == 0:
         spec.ClearField("canary")
-    set_given(spec.canary, given, {"update_canary": "tasks", "update_canary_wait": "wait_ns"})
-    if given["pre_start"]:
+    set_given(spec.canary, flags, {"update_canary": "tasks", "update_canary_wait": "wait_ns"})
+    if flags["pre_start"]:
         del spec.pre_start.steps[:]
-        spec.pre_start.steps.extend(pb.PreStartStep(args=words) for words in given["pre_start"] if words)
+        spec.pre_start.steps.extend(pb.PreStartStep(args=words) for words in flags["pre_start"] if words)
         if not spec.pre_start.steps:
             spec.ClearField("pre_start")
-    set_given(spec.pre_start, given, {"pre_start_timeout": "timeout_ns"})
+    set_given(spec.pre_start, flags, {"pre_start_timeout": "timeout_ns"})
 
 
-def set_budget(spec: pb.ServiceSpec, given: Given) -> None:
+def set_budget(spec: pb.ServiceSpec, flags: Flags) -> None:
     """Applies --max-unavailable and its group. Raises CliError for a group without a limit."""
-    if given["max_unavailable"] == "off":
+    if flags["max_unavailable"] == "off":
         spec.ClearField("disruption_budget")
     else:
-        set_given(spec.disruption_budget, given, {"max_unavailable": "max_unavailable"})
+        set_given(spec.disruption_budget, flags, {"max_unavailable": "max_unavailable"})
     if spec.HasField("disruption_budget"):
-        set_given(spec.disruption_budget, given, {"max_unavailable_group": "group"})
-    elif given["max_unavailable_group"]:
+        set_given(spec.disruption_budget, flags, {"max_unavailable_group": "group"})
+    elif flags["max_unavailable_group"]:
         raise CliError("--max-unavailable-group needs --max-unavailable: how many replicas may be missing")
 
 
-def set_backup(spec: pb.ServiceSpec, given: Given) -> None:
+def set_backup(spec: pb.ServiceSpec, flags: Flags) -> None:
     """Applies the --backup-* flags. A database dump and the other backup methods replace each other."""
-    if given["backup_cron"] == "":
+    if flags["backup_cron"] == "":
         # Most likely a variable that is not set.
         raise CliError('--backup-cron needs a schedule, or "off"')
-    if given["backup_cron"] == "off":
+    if flags["backup_cron"] == "off":
         spec.ClearField("backup")
     else:
-        set_given(spec.backup, given, {"backup_cron": "cron"})
-    if given["backup_database"]:
+        set_given(spec.backup, flags, {"backup_cron": "cron"})
+    if flags["backup_database"]:
         for field in ("command", "restore_command", "stop"):
             spec.backup.ClearField(field)
-    elif given["backup_command"] or given["backup_stop"]:
+    elif flags["backup_command"] or flags["backup_stop"]:
         spec.backup.ClearField("database")
-    set_given(spec.backup, given, _BACKUP)
+    set_given(spec.backup, flags, _BACKUP)
 
 
-def set_log_driver(task: pb.TaskSpec, given: Given) -> None:
-    if given["log_driver"]:
-        task.log_driver.CopyFrom(pb.Driver(name=given["log_driver"], options=key_values(given["log_opt"])))
+def set_log_driver(task: pb.TaskSpec, flags: Flags) -> None:
+    if flags["log_driver"]:
+        task.log_driver.CopyFrom(pb.Driver(name=flags["log_driver"], options=key_values(flags["log_opt"])))
 
 
 def key_values(entries: Iterable[str]) -> dict[str, str]:
@@ -338,10 +338,10 @@ def key_values(entries: Iterable[str]) -> dict[str, str]:
 
 def _distinct(references: Sequence[Any], what: str) -> Sequence[Any]:
     """Returns the secret or config references unchanged. Raises CliError if two have the same target."""
-    seen: set[str] = set()
+    targets: set[str] = set()
     for reference in references:
-        if reference.file.name in seen:
+        if reference.file.name in targets:
             name = getattr(reference, f"{what}_name")
             raise CliError(f"duplicate {what} target for {name} not allowed")
-        seen.add(reference.file.name)
+        targets.add(reference.file.name)
     return references

@@ -60,8 +60,8 @@ def stats(
     def draw() -> None:
         rows = [
             _stats_row(task, hosts.get(node_id, node_id), truncate=not no_trunc)
-            for node_id, found in tasks.items()
-            for task in found
+            for node_id, node_tasks in tasks.items()
+            for task in node_tasks
         ]
         rows.sort(key=lambda row: natural_key(row["Name"]))
         write_rows(rows, _HEADERS, _DEFAULT_COLUMNS, template=template)

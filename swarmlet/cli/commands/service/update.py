@@ -24,7 +24,7 @@ from swarmlet.cli.commands.service.spec import (
     CONTAINER,
     PLACEMENT,
     SERVICE,
-    Given,
+    Flags,
     key_values,
     set_autoscale,
     set_backup,
@@ -48,181 +48,182 @@ from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 _ALLOWED_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")
 
 
-def changed_beside_rollback(given: Given) -> bool:
+def changed_beside_rollback(flags: Flags) -> bool:
     """Whether a flag is given that cannot be combined with --rollback."""
-    return any(value not in (None, ()) for flag, value in given.items() if flag not in _ALLOWED_WITH_ROLLBACK)
+    return any(value not in (None, ()) for flag, value in flags.items() if flag not in _ALLOWED_WITH_ROLLBACK)
 
 
-def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb.PortConfig] = ()) -> None:
+def apply_update(spec: pb.ServiceSpec, flags: Flags, assigned_ports: Sequence[pb.PortConfig] = ()) -> None:
     """Applies the flags of `service update` to `spec`, in place. Raises CliError for impossible changes.
 
     `assigned_ports` are the spec's ports with the numbers that the cluster chose.
     """
     task = spec.task_template
     container = task.container_spec
-    _update_map(spec.labels, given, "label")
-    if given["force"]:
+    _update_map(spec.labels, flags, "label")
+    if flags["force"]:
         task.force_update += 1
-    _update_container(container, given)
-    set_resources(task.resources, given)
-    _update_generic_resources(task, given)
-    set_restart(task, given)
-    if given["single_writer"] is not None:
+    _update_container(container, flags)
+    set_resources(task.resources, flags)
+    _update_generic_resources(task, flags)
+    set_restart(task, flags)
+    if flags["single_writer"] is not None:
         clear_default_writer(spec)
-    _update_placement(task, given)
-    _update_networks(task, given)
-    _update_mode(spec, given)
-    set_rollouts(spec, given)
-    set_budget(spec, given)
-    set_given(spec, given, SERVICE)
-    set_backup(spec, given)
-    set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})
-    if given["publish_add"] or given["publish_rm"]:
-        _update_ports(spec.endpoint_spec, given, assigned_ports)
-    if _touched(given, "route"):
-        update_routes(spec.endpoint_spec, given["route_add"], given["route_rm"])
-    set_log_driver(task, given)
+    _update_placement(task, flags)
+    _update_networks(task, flags)
+    _update_mode(spec, flags)
+    set_rollouts(spec, flags)
+    set_budget(spec, flags)
+    set_given(spec, flags, SERVICE)
+    set_backup(spec, flags)
+    set_given(spec.endpoint_spec, flags, {"endpoint_mode": "mode"})
+    if flags["publish_add"] or flags["publish_rm"]:
+        _update_ports(spec.endpoint_spec, flags, assigned_ports)
+    if _touched(flags, "route"):
+        update_routes(spec.endpoint_spec, flags["route_add"], flags["route_rm"])
+    set_log_driver(task, flags)
 
 
-def asks_for_revision(service: pb.Service, given: Given) -> bool:
+def asks_for_revision(service: pb.Service, flags: Flags) -> bool:
     """Whether the flags ask for something that tasks get only if the updated service's rollout completes.
 
     The spec of a paused update may have had it already, so the flags are tried on the spec from before.
     """
-    if given["image"] is not None or given["rollback"] or service.update_status.state not in PAUSED:
+    if flags["image"] is not None or flags["rollback"] or service.update_status.state not in PAUSED:
         return True
     before = service.previous_spec if service.HasField("previous_spec") else service.spec
     after = deepcopy(before)
     # A port or route that the flags remove may be gone from that spec too.
     with suppress(CliError):
-        apply_update(after, given)
+        apply_update(after, flags)
     return classify(before, after) in (Change.RELEASE, Change.PLACEMENT)
 
 
-def unmatched_removals(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str, int]]:
+def unmatched_removals(spec: pb.ServiceSpec, flags: Flags) -> Iterator[tuple[str, int]]:
     """Yields (flag, index of the value) for each --*-rm value that matches nothing in `spec`.
 
     Leaves out those for which `apply_update` raises an error.
     """
-    nothing = {flag: () if isinstance(value, tuple) else None for flag, value in given.items()}
+    nothing = {flag: () if isinstance(value, tuple) else None for flag, value in flags.items()}
 
     def after_removing(flag: str, text: str) -> pb.ServiceSpec:
-        left = pb.ServiceSpec()
-        left.CopyFrom(spec)
-        apply_update(left, {**nothing, flag: (text,)})
-        return left
+        reduced_spec = pb.ServiceSpec()
+        reduced_spec.CopyFrom(spec)
+        apply_update(reduced_spec, {**nothing, flag: (text,)})
+        return reduced_spec
 
-    for flag in given.keys() - {"generic_resource_rm", "publish_rm", "route_rm", "placement_pref_rm"}:
-        if flag.endswith("_rm") and given[flag]:
+    for flag in flags.keys() - {"generic_resource_rm", "publish_rm", "route_rm", "placement_pref_rm"}:
+        if flag.endswith("_rm") and flags[flag]:
             # Some lists are sorted even if there is nothing to remove.
             as_before = after_removing(flag, "")
-            for position, text in enumerate(given[flag]):
+            for position, text in enumerate(flags[flag]):
                 if after_removing(flag, text) == as_before:
                     yield flag, position
 
 
-def _update_container(container: pb.ContainerSpec, given: Given) -> None:
-    _update_map(container.labels, given, "container_label")
-    _update_map(container.sysctls, given, "sysctl")
-    set_given(container, given, CONTAINER)
-    set_privileges(container, given)
-    if _touched(given, "device"):
-        _update_keyed(container.privileges.devices, given, "device", lambda d: d.path_in_container)
-    if given["args_given"] is not None:
-        _replace_items(container.args, given["args_given"])
-    if given["entrypoint"] is not None:
-        _replace_items(container.command, given["entrypoint"])
-    _update_keyed(container.env, given, "env", lambda entry: entry.partition("=")[0])
-    _update_keyed(container.mounts, given, "mount", lambda m: m.target, lambda m: (m.source, m.target))
-    _update_keyed(container.ulimits, given, "ulimit", lambda u: u.name, lambda u: u.name)
-    _update_files(container.secrets, given, "secret")
-    _update_files(container.configs, given, "config")
-    _update_set(container.groups, given, "group")
-    _update_set(container.dns_config.nameservers, given, "dns")
-    _update_set(container.dns_config.search, given, "dns_search")
-    _update_set(container.dns_config.options, given, "dns_option")
-    _update_hosts(container, given)
-    set_health(container, given)
-    _update_capabilities(container, given)
+def _update_container(container: pb.ContainerSpec, flags: Flags) -> None:
+    _update_map(container.labels, flags, "container_label")
+    _update_map(container.sysctls, flags, "sysctl")
+    set_given(container, flags, CONTAINER)
+    set_privileges(container, flags)
+    if _touched(flags, "device"):
+        _update_keyed(container.privileges.devices, flags, "device", lambda d: d.path_in_container)
+    if flags["args_given"] is not None:
+        _replace_items(container.args, flags["args_given"])
+    if flags["entrypoint"] is not None:
+        _replace_items(container.command, flags["entrypoint"])
+    _update_keyed(container.env, flags, "env", lambda entry: entry.partition("=")[0])
+    _update_keyed(container.mounts, flags, "mount", lambda m: m.target, lambda m: (m.source, m.target))
+    _update_keyed(container.ulimits, flags, "ulimit", lambda u: u.name, lambda u: u.name)
+    _update_files(container.secrets, flags, "secret")
+    _update_files(container.configs, flags, "config")
+    _update_set(container.groups, flags, "group")
+    _update_set(container.dns_config.nameservers, flags, "dns")
+    _update_set(container.dns_config.search, flags, "dns_search")
+    _update_set(container.dns_config.options, flags, "dns_option")
+    _update_hosts(container, flags)
+    set_health(container, flags)
+    _update_capabilities(container, flags)
 
 
-def _touched(given: Given, name: str) -> bool:
+def _touched(flags: Flags, name: str) -> bool:
     """Whether --NAME-add or --NAME-rm is given."""
-    return bool(given[f"{name}_add"] or given[f"{name}_rm"])
+    return bool(flags[f"{name}_add"] or flags[f"{name}_rm"])
 
 
 def _replace_items(target: MutableSequence[Any], items: Iterable[Any]) -> None:
-    kept = list(items)
+    item_list = list(items)
     del target[:]
-    target.extend(kept)
+    target.extend(item_list)
 
 
-def _update_map(field: MutableMapping[str, str], given: Given, name: str) -> None:
+def _update_map(field: MutableMapping[str, str], flags: Flags, name: str) -> None:
     """Applies --NAME-rm and then --NAME-add to a map, such as labels."""
-    for key in key_values(given[f"{name}_rm"]):
+    for key in key_values(flags[f"{name}_rm"]):
         field.pop(key, None)
-    field.update(key_values(given[f"{name}_add"]))
+    field.update(key_values(flags[f"{name}_add"]))
 
 
 def _update_keyed(
     field: MutableSequence[Any],
-    given: Given,
+    flags: Flags,
     name: str,
     key: Callable[[Any], str],
     order: Callable[[Any], Any] | None = None,
 ) -> None:
     """Applies --NAME-rm and --NAME-add to a list whose entries `key` identifies. `order` sorts it."""
-    if not _touched(given, name):
+    if not _touched(flags, name):
         return
-    removed = set(given[f"{name}_rm"])
+    removed = set(flags[f"{name}_rm"])
     entries = {key(entry): entry for entry in field if key(entry) not in removed}
-    entries.update({key(entry): entry for entry in given[f"{name}_add"]})
+    entries.update({key(entry): entry for entry in flags[f"{name}_add"]})
     _replace_items(field, sorted(entries.values(), key=order) if order else entries.values())
 
 
-def _update_files(field: MutableSequence[Any], given: Given, name: str) -> None:
+def _update_files(field: MutableSequence[Any], flags: Flags, name: str) -> None:
     """Adds and removes secrets or configs. They are removed by name; one may be in several files."""
-    if not _touched(given, name):
+    if not _touched(flags, name):
         return
     name_of = attrgetter(f"{name}_name")
-    kept = [reference for reference in field if name_of(reference) not in given[f"{name}_rm"]]
+    kept_references = [reference for reference in field if name_of(reference) not in flags[f"{name}_rm"]]
     files = {
-        (name_of(reference), reference.file.name): reference for reference in (*kept, *given[f"{name}_add"])
+        (name_of(reference), reference.file.name): reference
+        for reference in (*kept_references, *flags[f"{name}_add"])
     }
     _replace_items(field, files.values())
 
 
-def _update_set(field: MutableSequence[str], given: Given, name: str) -> None:
+def _update_set(field: MutableSequence[str], flags: Flags, name: str) -> None:
     """Applies --NAME-add and --NAME-rm to a sorted list of distinct strings."""
-    if _touched(given, name):
-        _replace_items(field, sorted({*field, *given[f"{name}_add"]} - set(given[f"{name}_rm"])))
+    if _touched(flags, name):
+        _replace_items(field, sorted({*field, *flags[f"{name}_add"]} - set(flags[f"{name}_rm"])))
 
 
-def _update_hosts(container: pb.ContainerSpec, given: Given) -> None:
+def _update_hosts(container: pb.ContainerSpec, flags: Flags) -> None:
     """Adds and removes host entries.
 
     Entries are "IP HOST [ALIAS...]"; a removal names a host, or a host and its address.
     """
-    if not _touched(given, "host"):
+    if not _touched(flags, "host"):
         return
-    removals = [entry.partition(":")[::2] for entry in given["host_rm"]]
-    kept: list[str] = []
+    removals = [entry.partition(":")[::2] for entry in flags["host_rm"]]
+    kept_hosts: list[str] = []
     for entry in container.hosts:
         address, *names = entry.split()
         names = [n for n in names if not any(n == host and ip in ("", address) for host, ip in removals)]
         if names:
-            kept.append(" ".join((address, *names)))
-    _replace_items(container.hosts, dict.fromkeys((*kept, *given["host_add"])))
+            kept_hosts.append(" ".join((address, *names)))
+    _replace_items(container.hosts, dict.fromkeys((*kept_hosts, *flags["host_add"])))
 
 
-def _update_capabilities(container: pb.ContainerSpec, given: Given) -> None:
+def _update_capabilities(container: pb.ContainerSpec, flags: Flags) -> None:
     """Applies --cap-add and --cap-drop.
 
     Adding what was dropped only undoes the drop, and the other way round; adding wins.
     """
-    if not (given["cap_add"] or given["cap_drop"]):
+    if not (flags["cap_add"] or flags["cap_drop"]):
         return
-    adding, dropping = capabilities(given["cap_add"]), capabilities(given["cap_drop"])
+    adding, dropping = capabilities(flags["cap_add"]), capabilities(flags["cap_drop"])
     added = set() if "RESET" in adding else capabilities(container.capability_add)
     dropped = set() if "RESET" in dropping else capabilities(container.capability_drop)
     adding, dropping = adding - {"RESET"}, dropping - {"RESET"} - adding
@@ -238,30 +239,30 @@ def _capability_list(names: set[str]) -> list[str]:
     return [ALL_CAPABILITIES] if ALL_CAPABILITIES in names else sorted(names)
 
 
-def _update_generic_resources(task: pb.TaskSpec, given: Given) -> None:
-    if not _touched(given, "generic_resource"):
+def _update_generic_resources(task: pb.TaskSpec, flags: Flags) -> None:
+    if not _touched(flags, "generic_resource"):
         return
     resources = task.resources.reservations.generic_resources
     kinds = {r.discrete.kind: r for r in resources}
-    for kind in given["generic_resource_rm"]:
+    for kind in flags["generic_resource_rm"]:
         if kind not in kinds:
             raise CliError(f"could not find generic-resource `{kind}` to remove it")
         del kinds[kind]
-    kinds.update({r.discrete.kind: r for r in given["generic_resource_add"]})
+    kinds.update({r.discrete.kind: r for r in flags["generic_resource_add"]})
     _replace_items(resources, [kinds[kind] for kind in sorted(kinds)])
 
 
-def _update_placement(task: pb.TaskSpec, given: Given) -> None:
-    if _touched(given, "constraint"):
-        removed = set(map(_compact, given["constraint_rm"]))
-        kept = {c for c in task.placement.constraints if _compact(c) not in removed}
-        added = set(given["constraint_add"]) - set(given["constraint_rm"])
-        _replace_items(task.placement.constraints, sorted(kept | added))
-    set_given(task.placement, given, PLACEMENT)
-    if _touched(given, "placement_pref"):
-        descriptors = {p.spread.spread_descriptor for p in given["placement_pref_rm"]}
+def _update_placement(task: pb.TaskSpec, flags: Flags) -> None:
+    if _touched(flags, "constraint"):
+        removed = set(map(_compact, flags["constraint_rm"]))
+        kept_constraints = {c for c in task.placement.constraints if _compact(c) not in removed}
+        added = set(flags["constraint_add"]) - set(flags["constraint_rm"])
+        _replace_items(task.placement.constraints, sorted(kept_constraints | added))
+    set_given(task.placement, flags, PLACEMENT)
+    if _touched(flags, "placement_pref"):
+        descriptors = {p.spread.spread_descriptor for p in flags["placement_pref_rm"]}
         others = [p for p in task.placement.preferences if p.spread.spread_descriptor not in descriptors]
-        _replace_items(task.placement.preferences, [*others, *given["placement_pref_add"]])
+        _replace_items(task.placement.preferences, [*others, *flags["placement_pref_add"]])
 
 
 def _compact(constraint: str) -> str:
@@ -269,46 +270,46 @@ def _compact(constraint: str) -> str:
     return re.sub(r"\s*([=!]=)\s*", r"\1", constraint.strip())
 
 
-def _update_networks(task: pb.TaskSpec, given: Given) -> None:
-    if not _touched(given, "network"):
+def _update_networks(task: pb.TaskSpec, flags: Flags) -> None:
+    if not _touched(flags, "network"):
         return
-    removed = set(given["network_rm"])
-    kept = [network for network in task.networks if network.target not in removed]
+    removed = set(flags["network_rm"])
+    kept_networks = [network for network in task.networks if network.target not in removed]
     # A network that is there twice is refused by the cluster, which knows its name.
-    networks = (*kept, *given["network_add"])
+    networks = (*kept_networks, *flags["network_add"])
     _replace_items(task.networks, sorted(networks, key=lambda network: str(network.target)))
 
 
-def _update_mode(spec: pb.ServiceSpec, given: Given) -> None:
+def _update_mode(spec: pb.ServiceSpec, flags: Flags) -> None:
     """Applies --replicas, --autoscale, --max-concurrent and the --cron* flags."""
     mode = spec.mode
     kind = mode.WhichOneof("mode")
-    if given["replicas"] is not None:
-        set_replicas(spec, given["replicas"], "replicas can only be used with replicated mode")
-    if given["autoscale"] is not None:
-        set_autoscale(mode, given["autoscale"])
-    if given["max_concurrent"] is not None:
+    if flags["replicas"] is not None:
+        set_replicas(spec, flags["replicas"], "replicas can only be used with replicated mode")
+    if flags["autoscale"] is not None:
+        set_autoscale(mode, flags["autoscale"])
+    if flags["max_concurrent"] is not None:
         if kind != "replicated_job":
             raise CliError("max-concurrent can only be used with replicated-job mode")
-        mode.replicated_job.max_concurrent = given["max_concurrent"]
-    if is_job(mode) and given["cron"] == "":
+        mode.replicated_job.max_concurrent = flags["max_concurrent"]
+    if is_job(mode) and flags["cron"] == "":
         job_of(mode).ClearField("schedule")
     else:
-        set_schedule(mode, given)
+        set_schedule(mode, flags)
 
 
-def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb.PortConfig]) -> None:
+def _update_ports(endpoint: pb.EndpointSpec, flags: Flags, assigned: Sequence[pb.PortConfig]) -> None:
     """Applies --publish-rm and --publish-add, and sorts the ports as Docker does."""
 
     def identity(port: pb.PortConfig) -> tuple[int, int, int, int]:
         return port.published_port, port.target_port, port.protocol, port.publish_mode
 
-    kept = without(endpoint.ports, given["publish_rm"], assigned)
-    added = [port for flag in given["publish_add"] for port in flag]
+    kept_ports = without(endpoint.ports, flags["publish_rm"], assigned)
+    added = [port for flag in flags["publish_add"] for port in flag]
     # A port on all addresses replaces the same port on single ones, and the other way round.
     replaced = {(identity(port), not port.host_ip) for port in added}
-    kept = [port for port in kept if (identity(port), bool(port.host_ip)) not in replaced]
-    ports = {(identity(port), port.host_ip): port for port in (*kept, *added)}
+    kept_ports = [port for port in kept_ports if (identity(port), bool(port.host_ip)) not in replaced]
+    ports = {(identity(port), port.host_ip): port for port in (*kept_ports, *added)}
 
     def in_dockers_order(port: pb.PortConfig) -> str:
         protocol, mode = pb.PortProtocol.Name(port.protocol), pb.PublishMode.Name(port.publish_mode)
@@ -329,17 +330,17 @@ class PortSelector(NamedTuple):
 
         A bare number matches target ports, or published ports if no target port has it.
         """
-        found = {number for number, port in ports.items() if self._matches_port(named, port)}
-        if found or named.published_port:
-            return found
+        matching_keys = {number for number, port in ports.items() if self._matches_port(named, port)}
+        if matching_keys or named.published_port:
+            return matching_keys
         published = pb.PortConfig()
         published.CopyFrom(named)
         published.published_port = named.target_port
         for number, port in ports.items():
             published.target_port = port.target_port
             if self._matches_port(published, port):
-                found.add(number)
-        return found
+                matching_keys.add(number)
+        return matching_keys
 
     def _matches_port(self, named: pb.PortConfig, port: pb.PortConfig) -> bool:
         return (
@@ -365,10 +366,10 @@ def without(
     `assigned` has the same ports with the numbers that the cluster chose; empty before it has
     chosen. Raises CliError for a port that is not published.
     """
-    shown = assigned if len(assigned) == len(ports) else ports
+    listed_ports = assigned if len(assigned) == len(ports) else ports
     # By target and by published number, since both lists may be ranges of thousands.
     candidates: dict[int, dict[int, pb.PortConfig]] = {}
-    for position, port in enumerate(shown):
+    for position, port in enumerate(listed_ports):
         for number in (port.target_port, port.published_port):
             candidates.setdefault(number, {})[position] = port
     removed: set[int] = set()
@@ -376,7 +377,7 @@ def without(
         for named in removal.ports:
             matched = removal.among(candidates.get(named.published_port or named.target_port, {}), named)
             if not matched:
-                raise CliError(f"port {removal.text} is not published; {_format_ports(shown)}")
+                raise CliError(f"port {removal.text} is not published; {_format_ports(listed_ports)}")
             removed |= matched
     return [port for number, port in enumerate(ports) if number not in removed]
 

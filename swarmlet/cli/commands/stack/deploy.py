@@ -40,43 +40,43 @@ from swarmlet.stack.state import State, read_state
 RESOLUTIONS = ("always", "changed", "never")
 
 
-def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[DeploymentPlan, State]:
+def plan_stack(client: Client, stack: Stack, flags: Mapping[str, Any]) -> tuple[DeploymentPlan, State]:
     """Builds and pins the stack's images, and plans its deployment."""
-    built = build_images(client, stack, given) if stack.builds else set()
+    built = build_images(client, stack, flags) if stack.builds else set()
     cluster = cluster_of(client)
     state = result_of(read_state(cluster, stack))
     unwanted = state.services.keys() - {spec.name for spec in stack.services.values()} - stack.inactive
-    plan = make_plan(stack, state, remove=unwanted if given["prune"] else (), force=given["force"])
+    plan = make_plan(stack, state, remove=unwanted if flags["prune"] else (), force=flags["force"])
     by_resolution: dict[str, list[pb.ServiceSpec]] = {}
     for change in plan.services:
-        when = stack.resolutions.get(change.spec.name, given["resolve_image"])
+        when = stack.resolutions.get(change.spec.name, flags["resolve_image"])
         if change.spec.name not in built:
             by_resolution.setdefault(when, []).append(change.spec)
     for when, specs in by_resolution.items():
         put_images(
-            client, specs, state.services, {**given, "resolve_image": when}, follows_file=stack.is_project
+            client, specs, state.services, {**flags, "resolve_image": when}, follows_file=stack.is_project
         )
     overwritten = result_of(overwritten_settings(cluster, plan, state))
     return replace(plan, warnings=[*plan.warnings, *overwritten]), state
 
 
-def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None:
-    check_dry_run_flags(given)
+def roll_back_stack(client: Client, name: str, flags: Mapping[str, Any]) -> None:
+    check_dry_run_flags(flags)
     with CommandRecord.on_stack(client, name) as record:
-        steps = given["steps"]
-        plan, state = result_of(plan_rollback(cluster_of(client), name, steps, force=given["force"]))
+        steps = flags["steps"]
+        plan, state = result_of(plan_rollback(cluster_of(client), name, steps, force=flags["force"]))
         if plan.stack.is_project:
             from swarmlet.cli.commands.stack.revived_files import revived_files
 
             attention.add(dict.fromkeys(revived_files(client, plan)))
-        carry_out(client, plan, state, given, work=record)
+        carry_out(client, plan, state, flags, work=record)
 
 
 def carry_out(
     client: Client,
     plan: DeploymentPlan,
     state: State,
-    given: Mapping[str, Any],
+    flags: Mapping[str, Any],
     claims: Iterable[Any] = (),
     *,
     work: CommandRecord | None = None,
@@ -84,15 +84,15 @@ def carry_out(
     """Executes a deployment plan and waits for its services, or previews it for --dry-run.
 
     Warns of losses first. A command that has the flag --allow-data-loss refuses data loss unless it is given.
-    `given` are the command's flags; `claims` the names of new volumes with their nodes. `work` begins
+    `flags` are the command's flags; `claims` the names of new volumes with their nodes. `work` begins
     with the first change, and is finished with the last. Raises SwarmletError, and CliError for services
     that do not run.
     """
     cluster, stack = cluster_of(client), plan.stack
     losses = result_of(losses_of_plan(cluster, plan))
-    if not given.get("allow_data_loss", True):
+    if not flags.get("allow_data_loss", True):
         refuse_data_loss(losses, ALLOW_FLAG)
-    if "resolve_image" in given:
+    if "resolve_image" in flags:
         # Only the commands that deploy files have this flag.
         updates = [
             (change.current, change.requested) for change in plan.services if change.current is not None
@@ -100,10 +100,10 @@ def carry_out(
         # Not under "Needs attention": most deployments follow no rebuild, and nothing could silence it.
         for note in rebuild_warnings(client, updates):
             click.echo(note, err=True)
-    if given.get("dry_run"):
-        show_preview(result_of(preview_plan(cluster, plan, state)), given)
+    if flags.get("dry_run"):
+        show_preview(result_of(preview_plan(cluster, plan, state)), flags)
         return
-    Warnings().announce(losses, is_accepted=given.get("allow_data_loss", False))
+    Warnings().announce(losses, is_accepted=flags.get("allow_data_loss", False))
     if work is not None:
         work.begin()
         cluster = cluster_of(work.client)
@@ -111,9 +111,9 @@ def carry_out(
         click.echo(f"Claiming {describe_claimed(name)} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))
     see = f"stack ps {stack.name}"
-    waiting = ServiceWaiter(client, given["wait_timeout"], see=see, awaits_start=stack.is_project)
+    waiting = ServiceWaiter(client, flags["wait_timeout"], see=see, awaits_start=stack.is_project)
     with may_be_left(see), waiting:
-        progress = _TerminalProgress(client, plan, waiting, given)
+        progress = _TerminalProgress(client, plan, waiting, flags)
         deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
         try:
             try:
@@ -123,11 +123,11 @@ def carry_out(
                 raise CliError("\n".join([*earlier, *deployment.refused.values(), str(error)])) from None
             if work is not None and not deployment.refused:
                 work.finish()
-            if not given["detach"]:
+            if not flags["detach"]:
                 result_of(
                     progress.wait(lambda: all(pending.is_over for pending in waiting.services.values()))
                 )
-            waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
+            waiting.conclude(deployment.refused.values(), quiet=flags["quiet"])
         except (CliError, SwarmletError) as error:
             failed = [key for key, pending in waiting.services.items() if pending.error is not None]
             lines = [str(error), *(line for key in failed for line in _advice(client, key))]
@@ -138,9 +138,9 @@ def carry_out(
                     lines.append(f"To undo this deployment in all services: `swarmlet {command}`")
             raise CliError("\n".join(lines)) from None
         except KeyboardInterrupt:
-            if left := [change.spec.name for change in deployment.pending.values()]:
+            if pending_names := [change.spec.name for change in deployment.pending.values()]:
                 word = "deployed" if plan.is_deployment else "changed"
-                click.echo(f"Not {word}: {', '.join(left)}. Run the command again")
+                click.echo(f"Not {word}: {', '.join(pending_names)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
 
@@ -163,13 +163,13 @@ class _TerminalProgress:
     """Shows a deployment's progress in the terminal. Implements `Progress`."""
 
     def __init__(
-        self, client: Client, plan: DeploymentPlan, waiting: ServiceWaiter, given: Mapping[str, Any]
+        self, client: Client, plan: DeploymentPlan, waiting: ServiceWaiter, flags: Mapping[str, Any]
     ) -> None:
         self._client = client
         self._plan = plan
         self._waiting = waiting
-        self._given = given
-        self._display = display_for(quiet=given["quiet"])
+        self._flags = flags
+        self._display = display_for(quiet=flags["quiet"])
         self._draw = drawing(self._display, is_alone=False)
         self._followed: dict[str, PendingService] = {}
 
@@ -183,7 +183,7 @@ class _TerminalProgress:
             attention.warn([text])
 
     async def wait_for_former_tasks(self, names: Set[str]) -> None:
-        timeout, quiet = self._given["wait_timeout"], self._given["quiet"]
+        timeout, quiet = self._flags["wait_timeout"], self._flags["quiet"]
         wait_for_former_tasks(self._client, self._plan.stack.name, names, timeout, quiet=quiet)
 
     def follow(self, key: str, goal: Goal) -> None:

@@ -103,7 +103,7 @@ def stack() -> None:
 @wait_timeout_flag
 @BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
 @click.pass_obj
-def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **given: Any) -> None:
+def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **flags: Any) -> None:
     from swarmlet.api.errors import InvalidArgument
     from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack
     from swarmlet.client.work import CommandRecord
@@ -113,10 +113,10 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
     from swarmlet.compose.validation import validate
     from swarmlet.control.validation.service_spec import validate_name
 
-    check_dry_run_flags(given)
+    check_dry_run_flags(flags)
     name = _stack_name(args[0])
-    if given["resolve_image"] not in RESOLUTIONS:
-        raise CliError(f"Invalid option {given['resolve_image']} for flag --resolve-image")
+    if flags["resolve_image"] not in RESOLUTIONS:
+        raise CliError(f"Invalid option {flags['resolve_image']} for flag --resolve-image")
     try:
         # The names of its services begin with the stack's name.
         validate_name(name)
@@ -124,7 +124,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         is_file = name.endswith((".yml", ".yaml"))
         hint = f'. Did you mean "swarmlet stack deploy -c {name} STACK"?' if is_file else ""
         raise CliError(f'invalid stack name: "{name}": {error}{hint}') from None
-    project = read(*_sources(files), read_file, with_builds=given["build"])
+    project = read(*_sources(files), read_file, with_builds=flags["build"])
     try:
         desired = convert(project, name)
         validate(project, desired)
@@ -132,16 +132,16 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         warn([*project.warnings, *_compose_hints(project, options)])
     client = options.connect()
     with CommandRecord.on_stack(client, name) as record:
-        carry_out(client, *plan_stack(client, desired, given), given, work=record)
+        carry_out(client, *plan_stack(client, desired, flags), flags, work=record)
 
 
 @stack.command("rollback", usage="[OPTIONS] STACK", completes=_complete, help=ROLLBACK_HELP)
 @rollback_flags
 @click.pass_obj
-def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def rollback(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     from swarmlet.cli.commands.stack.deploy import roll_back_stack
 
-    roll_back_stack(options.connect(), _stack_name(args[0]), given)
+    roll_back_stack(options.connect(), _stack_name(args[0]), flags)
 
 
 @stack.command("config")
@@ -175,7 +175,7 @@ def ls(options: GlobalOptions, template: str | None) -> None:
 @format_flag
 @task_flags
 @click.pass_obj
-def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **given: Any) -> None:
+def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **flags: Any) -> None:
     """List the tasks in the stack"""
     from swarmlet.cli.output.tasks import write_tasks
 
@@ -184,7 +184,7 @@ def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...
     tasks = client.find(pb.Task, *filters_of(filters), stack_filter(name))
     if not tasks:
         raise CliError(f"nothing found in stack: {name}")
-    write_tasks(client, tasks, **given)
+    write_tasks(client, tasks, **flags)
 
 
 @stack.command("services", usage="[OPTIONS] STACK", completes=_complete)
@@ -202,9 +202,9 @@ def services(
 
     name = _stack_name(args[0])
     client = options.connect()
-    found = client.find(pb.Service, *filters_of(filters), stack_filter(name), status=not quiet)
-    if found:
-        write_services(found, template=template, quiet=quiet)
+    stack_services = client.find(pb.Service, *filters_of(filters), stack_filter(name), status=not quiet)
+    if stack_services:
+        write_services(stack_services, template=template, quiet=quiet)
     else:
         echo(f"Nothing found in stack: {name}", err=True)
 

@@ -46,8 +46,8 @@ def remove_stacks(
     for record in stacks.values():
         record.begin()
     for stack, record in stacks.items():
-        own = client.find(pb.Network, stack_filter(stack))
-        networks[stack] = [network for network in own if network.id not in kept_ids]
+        stack_networks = client.find(pb.Network, stack_filter(stack))
+        networks[stack] = [network for network in stack_networks if network.id not in kept_ids]
         if not detach:
             _remove_dependents(record.client, stack, client.find(pb.Service, stack_filter(stack)), timeout)
         if not _remove_all_but_networks(record.client, stack, networks[stack], kept_ids):
@@ -55,21 +55,21 @@ def remove_stacks(
     tasks = {stack: _ending_tasks_of(client, stack) for stack in stacks}
     lost: Sequence[pb.Task] = ()
     if not detach:
-        ending = [task for found in tasks.values() for task in found]
+        ending = [task for stack_objects in tasks.values() for task in stack_objects]
         lost = _wait_for_end(client, ending, timeout)
     occupied = {attachment.network.id for task in lost for attachment in task.networks_attachments}
-    for stack, found in networks.items():
-        if found and detach and tasks[stack]:
+    for stack, stack_objects in networks.items():
+        if stack_objects and detach and tasks[stack]:
             click.echo(f"Its networks stay: run `swarmlet stack rm {stack}` again once its tasks have ended")
             continue
-        if kept := [network.spec.name for network in found if network.id in occupied]:
+        if occupied_names := [network.spec.name for network in stack_objects if network.id in occupied]:
             click.echo(
-                f"Keeping network {', '.join(kept)}, which these tasks may still use: "
+                f"Keeping network {', '.join(occupied_names)}, which these tasks may still use: "
                 f"run `swarmlet stack rm {stack}` again once the node is back or removed",
                 err=True,
             )
-            found = [network for network in found if network.id not in occupied]
-        if not _remove_all(stacks[stack].client, found):
+            stack_objects = [network for network in stack_objects if network.id not in occupied]
+        if not _remove_all(stacks[stack].client, stack_objects):
             errors[stack] = f"failed to remove some resources from stack: {stack}"
     fail_with(list(errors.values()))
 
@@ -109,11 +109,12 @@ def _remove_all_but_networks(
 ) -> bool:
     """Removes the stack's services, secrets and configs, except `kept_ids`. Returns whether all are gone."""
     kinds = (pb.Service, pb.Secret, pb.Config)
-    found: list[Sequence[Any]] = [client.find(kind, stack_filter(stack)) for kind in kinds]
-    if not (any(found) or networks or _ending_tasks_of(client, stack)):
+    objects_by_kind: list[Sequence[Any]] = [client.find(kind, stack_filter(stack)) for kind in kinds]
+    if not (any(objects_by_kind) or networks or _ending_tasks_of(client, stack)):
         click.echo(f"Nothing found in stack: {stack}", err=True)
     outcomes = [
-        _remove_all(client, (item for item in objects if item.id not in kept_ids)) for objects in found
+        _remove_all(client, (item for item in objects if item.id not in kept_ids))
+        for objects in objects_by_kind
     ]
     return all(outcomes)
 
@@ -123,22 +124,22 @@ def wait_for_former_tasks(
 ) -> None:
     """Waits until the tasks of removed services with one of these names have ended."""
     if names:
-        former = [task for task in _ending_tasks_of(client, stack) if task.service_name in names]
-        _wait_for_end(client, former, timeout, quiet=quiet)
+        ending_tasks = [task for task in _ending_tasks_of(client, stack) if task.service_name in names]
+        _wait_for_end(client, ending_tasks, timeout, quiet=quiet)
 
 
 def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
     """Removes the objects, and prints which could not be removed. Returns whether all were."""
     is_clean = True
-    for found in sorted(objects, key=lambda found: str(found.spec.name)):
-        word = kind_of(found)
-        click.echo(f"Removing {word} {found.spec.name}")
+    for stored_object in sorted(objects, key=lambda stored_object: str(stored_object.spec.name)):
+        word = kind_of(stored_object)
+        click.echo(f"Removing {word} {stored_object.spec.name}")
         try:
-            client.remove(type(found), found.id)
+            client.remove(type(stored_object), stored_object.id)
         except CliError as error:
             if is_superseded(error):
                 raise
-            click.echo(f"Failed to remove {word} {found.spec.name}: {error}", err=True)
+            click.echo(f"Failed to remove {word} {stored_object.spec.name}: {error}", err=True)
             is_clean = False
     return is_clean
 

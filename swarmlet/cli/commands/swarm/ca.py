@@ -175,9 +175,9 @@ def _names(nodes: Sequence[pb.Node]) -> str:
 def _poll(client: Client) -> RotationProgress:
     """Queries the cluster and its nodes once for the progress of the root rotation."""
     cluster, nodes = client.get(pb.Cluster), client.find(pb.Node)
-    wanted = cluster.tls_info
-    desired = cluster.desired_root_pem or wanted.trust_root
-    done = [node for node in nodes if _issuer(node.description.tls_info) == _issuer(wanted)]
+    cluster_tls = cluster.tls_info
+    desired = cluster.desired_root_pem or cluster_tls.trust_root
+    done = [node for node in nodes if _issuer(node.description.tls_info) == _issuer(cluster_tls)]
     trusting = [node for node in nodes if node.description.tls_info.trust_root == desired]
     stuck = [
         node
@@ -185,7 +185,7 @@ def _poll(client: Client) -> RotationProgress:
         if node.status.state != pb.NODE_STATE_READY and not (node in done and node in trusting)
     ]
     return RotationProgress(
-        trusted=wanted.trust_root,
+        trusted=cluster_tls.trust_root,
         digest="sha256:" + hashlib.sha256(desired.encode()).hexdigest(),
         is_rotating=cluster.root_rotation_in_progress,
         total=len(nodes),

@@ -41,18 +41,18 @@ class ImportedSpecs(Specs):
     """The data path address of the Docker node whose docker-state.json is in the input."""
 
 
-def recreate(client: Client, found: ImportedSpecs, *, with_registry_auth: bool) -> None:
+def recreate(client: Client, imported_specs: ImportedSpecs, *, with_registry_auth: bool) -> None:
     """Creates everything whose name does not exist yet. Then raises CliError for all that was refused."""
-    _check_secrets(found, client.find(pb.Secret))
+    _check_secrets(imported_specs, client.find(pb.Secret))
 
     def create_here(spec: pb.NetworkSpec) -> None:
         create_config_network(client, spec)
         click.echo(f"Created configuration network {spec.name} on this node")
 
-    _check_data_path(client, found.data_path_addr)
-    errors = failures_of(create_here, missing(found.config_networks, config_networks(client)))
+    _check_data_path(client, imported_specs.data_path_addr)
+    errors = failures_of(create_here, missing(imported_specs.config_networks, config_networks(client)))
     with importing(client) as recorded:
-        fail_with(errors + create_missing(recorded, found, with_registry_auth=with_registry_auth))
+        fail_with(errors + create_missing(recorded, imported_specs, with_registry_auth=with_registry_auth))
 
 
 def _check_data_path(client: Client, of_docker: str) -> None:
@@ -71,9 +71,11 @@ def _check_data_path(client: Client, of_docker: str) -> None:
         warn([warning], "WARNING: ")
 
 
-def _check_secrets(found: ImportedSpecs, current: Iterable[pb.Secret]) -> None:
+def _check_secrets(imported_specs: ImportedSpecs, current: Iterable[pb.Secret]) -> None:
     """Raises CliError that names all missing secrets. Called before anything is created."""
-    used = {s.secret_name for spec in found.services for s in spec.task_template.container_spec.secrets}
+    used = {
+        s.secret_name for spec in imported_specs.services for s in spec.task_template.container_spec.secrets
+    }
     if absent := sorted(used - {secret.spec.name for secret in current}):
         raise CliError(
             f"secrets that the services use are missing: {', '.join(absent)}; "
@@ -86,25 +88,27 @@ def read(text: str) -> ImportedSpecs:
 
     Raises CliError for text that is not the output of `docker inspect`, or is incomplete.
     """
-    found = ImportedSpecs()
+    imported_specs = ImportedSpecs()
     try:
         objects = list(_objects(text))
         networks = [item for item in objects if "Driver" in item]
         names = {network["Id"]: network["Name"] for network in networks}
-        found.networks.extend(network_spec(network) for network in networks if is_made_by_users(network))
-        found.config_networks.extend(
+        imported_specs.networks.extend(
+            network_spec(network) for network in networks if is_made_by_users(network)
+        )
+        imported_specs.config_networks.extend(
             read_resource(network) for network in networks if network.get("ConfigOnly")
         )
         for item in objects:
-            found.data_path_addr = item.get("DataPathAddr") or found.data_path_addr
+            imported_specs.data_path_addr = item.get("DataPathAddr") or imported_specs.data_path_addr
             spec = item.get("Spec", {})
             if "TaskTemplate" in spec:
-                found.services.append(service_spec(spec, names))
+                imported_specs.services.append(service_spec(spec, names))
             elif "Data" in spec:
-                found.configs.append(from_docker(pb.ConfigSpec, spec))
+                imported_specs.configs.append(from_docker(pb.ConfigSpec, spec))
     except (ValueError, KeyError, TypeError, AttributeError, InvalidArgument) as error:
         raise CliError(f'this is not what "docker inspect" prints: {error!r}') from None
-    return found
+    return imported_specs
 
 
 def _objects(text: str) -> Iterator[dict[str, Any]]:

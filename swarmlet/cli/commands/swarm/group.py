@@ -118,40 +118,40 @@ def init(
     args: tuple[str, ...],
     advertise_addr: str | None,
     force_new_cluster: bool,
-    **given: Any,
+    **flags: Any,
 ) -> None:
     """Initialize a swarm
 
     With [user@]host[:port], it first installs Swarmlet there through ssh, as "node add" does, and then makes
     that swarm the current context.
     """
-    if not args and (given["context"] or given["no_kernel_settings"]):
+    if not args and (flags["context"] or flags["no_kernel_settings"]):
         raise CliError("--context and --no-kernel-settings are for a host to install on: give USER@HOST")
-    if not args and (given["leave_docker_swarm"] or given["docker_manager"] or given["allow_data_loss"]):
+    if not args and (flags["leave_docker_swarm"] or flags["docker_manager"] or flags["allow_data_loss"]):
         raise CliError("--leave-docker-swarm and its flags are for a host to move: give USER@HOST")
-    certificate, key = read_root(given["ca_cert"], given["ca_key"])
+    certificate, key = read_root(flags["ca_cert"], flags["ca_key"])
     request = pb.SwarmInitRequest(
         advertise_addr=advertise_addr or "",
-        listen_addr=given["listen_addr"],
-        availability=availability_of(given["availability"]) if given["availability"] else None,
+        listen_addr=flags["listen_addr"],
+        availability=availability_of(flags["availability"]) if flags["availability"] else None,
         force_new_cluster=force_new_cluster,
-        cert_expiry_ns=given["cert_expiry"],
-        dispatcher_heartbeat_ns=given["dispatcher_heartbeat"],
-        election_tick=given["election_timeout"],
-        task_history_limit=given["task_history_limit"],
-        snapshot_interval=given["snapshot_interval"],
-        max_snapshots=given["max_snapshots"],
+        cert_expiry_ns=flags["cert_expiry"],
+        dispatcher_heartbeat_ns=flags["dispatcher_heartbeat"],
+        election_tick=flags["election_timeout"],
+        task_history_limit=flags["task_history_limit"],
+        snapshot_interval=flags["snapshot_interval"],
+        max_snapshots=flags["max_snapshots"],
         ca_cert_pem=certificate,
         ca_key_pem=key,
-        auto_lock=given["autolock"],
-        default_addr_pool=[p.strip() for text in given["default_addr_pool"] for p in text.split(",")],
-        subnet_size=given["default_addr_pool_mask_length"],
-        data_path_addr=given["data_path_addr"],
-        data_path_port=given["data_path_port"],
-        acme=pb.ACMEConfig(**acme_changes(given)),
+        auto_lock=flags["autolock"],
+        default_addr_pool=[p.strip() for text in flags["default_addr_pool"] for p in text.split(",")],
+        subnet_size=flags["default_addr_pool_mask_length"],
+        data_path_addr=flags["data_path_addr"],
+        data_path_port=flags["data_path_port"],
+        acme=pb.ACMEConfig(**acme_changes(flags)),
     )
     if args:
-        _init_host(options, args[0], request, given)
+        _init_host(options, args[0], request, flags)
         return
     client = options.connect_for_membership()
     with changing_key(request.auto_lock):
@@ -170,7 +170,7 @@ def init(
 
 
 def _init_host(
-    options: GlobalOptions, text: str, request: pb.SwarmInitRequest, given: dict[str, Any]
+    options: GlobalOptions, text: str, request: pb.SwarmInitRequest, flags: dict[str, Any]
 ) -> None:
     """Installs Swarmlet on the ssh host `text`, creates a swarm there, and makes it the current context."""
     from swarmlet.cli.commands.context import select
@@ -182,8 +182,8 @@ def _init_host(
     if request.force_new_cluster:
         command = f"swarmlet -H {host.destination.url} swarm init --force-new-cluster"
         raise CliError(f'--force-new-cluster installs nothing: run "{command}"')
-    name, kernel_settings = given["context"] or options.context, not given["no_kernel_settings"]
-    if move := requested_move([host], given):
+    name, kernel_settings = flags["context"] or options.context, not flags["no_kernel_settings"]
+    if move := requested_move([host], flags):
         client, name = move.init_swarm(options, request, name)
     else:
         client, name = init_swarm(options, host, request, name=name, kernel_settings=kernel_settings)
@@ -334,12 +334,12 @@ def import_docker(
         raise CliError("--dry-run needs a manager of the Docker swarm: give ssh://USER@HOST")
     try:
         with click.open_file(args[0], "rb") as file:
-            found = read(decode(file.read(), args[0]))
+            imported_specs = read(decode(file.read(), args[0]))
     except (OSError, ValueError) as error:
-        advice = f"; for a host, give ssh://{args[0]}" if "@" in args[0] else ""
-        raise CliError(f"cannot read {args[0]}: {error}{advice}") from None
+        hint = f"; for a host, give ssh://{args[0]}" if "@" in args[0] else ""
+        raise CliError(f"cannot read {args[0]}: {error}{hint}") from None
     client = options.connect()
-    recreate(client, found, with_registry_auth=with_registry_auth)
+    recreate(client, imported_specs, with_registry_auth=with_registry_auth)
 
 
 @swarm.command("leave")

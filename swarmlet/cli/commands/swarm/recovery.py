@@ -247,11 +247,11 @@ def _restore_copies(client: Client, recovery: pb.Recovery, at: datetime | None) 
             )
             commands.update(_stop_commands(client, copy.name, request.node))
     if commands:
-        advice = (
+        hint = (
             "No service was started, because some would lack their data. Run this command again when that "
             "is fixed. To start only the other services, first run:"
         )
-        fail_with([*missing, advice, *(f'  "{command}"' for command in sorted(commands))])
+        fail_with([*missing, hint, *(f'  "{command}"' for command in sorted(commands))])
     return missing
 
 
@@ -307,7 +307,7 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
     # A task refers to an anonymous volume only once it has a node.
     cannot_start = without_image | {claim.owner.service for claim in claims}
     deadline = time.monotonic() + timeout_seconds
-    shown: set[str] = set()
+    printed_reasons: set[str] = set()
     while True:
         stalled = not_running(client)
         reasons = [
@@ -328,7 +328,7 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
         warn(
             reason
             for service, reason in zip(stalled, reasons, strict=True)
-            if reason not in shown and service.name not in held
+            if reason not in printed_reasons and service.name not in held
         )
-        shown.update(reasons)
+        printed_reasons.update(reasons)
         time.sleep(_POLL_SECONDS)

@@ -39,7 +39,7 @@ from swarmlet.client.options import GlobalOptions
     help="How long to wait for the services at the end (default 10m0s)",
 )
 @click.pass_obj
-def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def restore(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Bring a lost swarm back on new hosts, from its backups
 
     Installs Swarmlet through ssh, restores the state on the first host, joins the others, restores the
@@ -50,17 +50,17 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     from swarmlet.provision.host import hosts_from
     from swarmlet.provision.repository import Repository
 
-    if not given["repository"] or not given["credentials_file"]:
+    if not flags["repository"] or not flags["credentials_file"]:
         raise CliError("give the repository with --from, and its credentials with --credentials-file")
-    repository = Repository.open(given["repository"], given["credentials_file"], given["backup_image"])
+    repository = Repository.open(flags["repository"], flags["credentials_file"], flags["backup_image"])
     hosts = hosts_from(args)
     settings = Settings(
-        join=join_request(hosts, given["advertise_addr"], given["data_path_addr"]),
-        at=given["at"],
-        swarm_id=given["swarm_id"],
-        context=given["context"],
-        kernel_settings=not given["no_kernel_settings"],
-        wait_timeout_seconds=given["wait_timeout"] / 1e9,
+        join=join_request(hosts, flags["advertise_addr"], flags["data_path_addr"]),
+        at=flags["at"],
+        swarm_id=flags["swarm_id"],
+        context=flags["context"],
+        kernel_settings=not flags["no_kernel_settings"],
+        wait_timeout_seconds=flags["wait_timeout"] / 1e9,
     )
     recover(options, hosts, repository, settings)
 

@@ -130,17 +130,17 @@ election_timeout_flag = click.option(
 )
 @BoolFlag.option("--with-registry-auth", default=None, help="Send your login for --router-image to the swarm")
 @click.pass_context
-def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **given: Any) -> None:
+def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **flags: Any) -> None:
     """Update the swarm
 
     --allow permits these flags of services: "privileged" --privileged, also of "service exec";
     "devices" --device and --gpus; "security-opt" each --security-opt that loosens.
     """
-    if all(value in (None, ()) for value in (allow, rebalance, *given.values())):
+    if all(value in (None, ()) for value in (allow, rebalance, *flags.values())):
         click.echo(ctx.get_help())
         return
 
-    was_locking, acme = False, acme_changes(given)
+    was_locking, acme = False, acme_changes(flags)
 
     def edit(cluster: pb.Cluster) -> None:
         nonlocal was_locking
@@ -150,54 +150,54 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
             spec.allowed_privileges[:] = [] if allow == "none" else sorted(set(allow.split(",")))
         if rebalance is not None:
             spec.orchestration.rebalance = rebalance == "on"
-        set_given(spec.ca_config, given, {"cert_expiry": "node_cert_expiry_ns"})
-        set_given(spec.dispatcher, given, {"dispatcher_heartbeat": "heartbeat_period_ns"})
-        set_given(spec.encryption_config, given, {"autolock": "auto_lock_managers"})
-        set_given(spec.orchestration, given, {"task_history_limit": "task_history_retention_limit"})
-        set_given(spec.orchestration, given, {"pin_volumes": "pin_volumes"})
+        set_given(spec.ca_config, flags, {"cert_expiry": "node_cert_expiry_ns"})
+        set_given(spec.dispatcher, flags, {"dispatcher_heartbeat": "heartbeat_period_ns"})
+        set_given(spec.encryption_config, flags, {"autolock": "auto_lock_managers"})
+        set_given(spec.orchestration, flags, {"task_history_limit": "task_history_retention_limit"})
+        set_given(spec.orchestration, flags, {"pin_volumes": "pin_volumes"})
         for switch in ("overlay_filter", "publish_ipv6"):
-            if given[switch] is not None:
-                setattr(spec, switch, given[switch] == "on")
-        if given["image_cleanup"] is not None:
-            spec.image_cleanup.disabled = given["image_cleanup"] == "off"
+            if flags[switch] is not None:
+                setattr(spec, switch, flags[switch] == "on")
+        if flags["image_cleanup"] is not None:
+            spec.image_cleanup.disabled = flags["image_cleanup"] == "off"
         percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}
-        set_given(spec.image_cleanup, given, percents)
-        _set_router(spec, given)
-        _set_proxies(cluster, given)
-        set_backup_config(spec, given)
+        set_given(spec.image_cleanup, flags, percents)
+        _set_router(spec, flags)
+        _set_proxies(cluster, flags)
+        set_backup_config(spec, flags)
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
-        set_given(spec.raft, given, logs)
-        set_given(spec.raft, given, {"election_timeout": "election_tick"})
+        set_given(spec.raft, flags, logs)
+        set_given(spec.raft, flags, {"election_timeout": "election_tick"})
         for name, value in acme.items():
             setattr(spec.acme, name, value)
 
     client = ctx.obj.connect()
-    url = _notify_url(given["notify"])
-    login = _router_login(given)
-    if given["autolock"] is False and client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
+    url = _notify_url(flags["notify"])
+    login = _router_login(flags)
+    if flags["autolock"] is False and client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
         warn_of_absent_managers(client)
-    with changing_key(bool(given["autolock"])):
+    with changing_key(bool(flags["autolock"])):
         cluster = client.update(pb.Cluster, None, edit, notify_url=url, router_pull_auth=login).cluster
-        _check_stored(cluster, given, url=url, login=login)
-        key = get_unlock_key(client) if given["autolock"] and not was_locking else ""
+        _check_stored(cluster, flags, url=url, login=login)
+        key = get_unlock_key(client) if flags["autolock"] and not was_locking else ""
     click.echo("Swarm updated.")
-    if given["backup_to"] not in (None, "off"):
+    if flags["backup_to"] not in (None, "off"):
         click.echo(
             'Test the repository with "swarmlet backup now", and keep the secret outside of the swarm too.'
         )
     if key:
         click.echo(how_to_unlock(key))
-    elif given["autolock"]:
+    elif flags["autolock"]:
         # An earlier run may have been killed before it showed the key.
         click.echo('Autolock was on already: "swarmlet swarm unlock-key" shows the key.', err=True)
-    if given["autolock"] is False and was_locking:
+    if flags["autolock"] is False and was_locking:
         warn_of_unstored_key(client)
 
 
-def _check_stored(cluster: pb.Cluster, given: dict[str, Any], *, url: str | None, login: bytes) -> None:
+def _check_stored(cluster: pb.Cluster, flags: dict[str, Any], *, url: str | None, login: bytes) -> None:
     """Raises CliError for settings that an older leader has ignored."""
     is_new = (
-        login or given["router_access_log"] or given["router_keep_paths"] or given["router_metrics"] is False
+        login or flags["router_access_log"] or flags["router_keep_paths"] or flags["router_metrics"] is False
     )
     if is_new and cluster.feature_level < ROUTE_TRAFFIC_LEVEL:
         raise CliError(f"the router's settings have no effect yet: {TOO_OLD}")
@@ -207,39 +207,39 @@ def _check_stored(cluster: pb.Cluster, given: dict[str, Any], *, url: str | None
         raise CliError(f"backups were not set up: {TOO_OLD}")
 
 
-def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
+def _set_router(spec: pb.ClusterSpec, flags: dict[str, Any]) -> None:
     """Applies the flags for the router's image, logging, paths, metrics and constraints."""
-    set_given(spec.router, given, {"router_image": "image"})
-    set_given(spec.router, given, {"router_access_log": "access_log", "router_keep_paths": "keep_paths"})
-    if given["router_metrics"] is not None:
-        spec.router.no_metrics = not given["router_metrics"]
-    if given["router_constraint_add"] or given["router_constraint_rm"]:
-        kept = {"".join(constraint.split()): constraint for constraint in spec.router.constraints}
-        for constraint in given["router_constraint_rm"]:
-            if kept.pop("".join(constraint.split()), None) is None:
+    set_given(spec.router, flags, {"router_image": "image"})
+    set_given(spec.router, flags, {"router_access_log": "access_log", "router_keep_paths": "keep_paths"})
+    if flags["router_metrics"] is not None:
+        spec.router.no_metrics = not flags["router_metrics"]
+    if flags["router_constraint_add"] or flags["router_constraint_rm"]:
+        kept_constraints = {"".join(constraint.split()): constraint for constraint in spec.router.constraints}
+        for constraint in flags["router_constraint_rm"]:
+            if kept_constraints.pop("".join(constraint.split()), None) is None:
                 raise CliError(f"the router has no constraint {constraint}")
-        spec.router.constraints[:] = sorted({*kept.values(), *given["router_constraint_add"]})
+        spec.router.constraints[:] = sorted({*kept_constraints.values(), *flags["router_constraint_add"]})
 
 
-def _set_proxies(cluster: pb.Cluster, given: dict[str, Any]) -> None:
+def _set_proxies(cluster: pb.Cluster, flags: dict[str, Any]) -> None:
     """Applies the flags for the router's trusted proxies and the PROXY protocol."""
-    added, removed = given["router_trusted_proxy_add"], given["router_trusted_proxy_rm"]
-    if added or removed or given["router_proxy_protocol"]:
+    added, removed = flags["router_trusted_proxy_add"], flags["router_trusted_proxy_rm"]
+    if added or removed or flags["router_proxy_protocol"]:
         from swarmlet.cli.commands.service.routes import require_level, update_proxies
 
         require_level(cluster, "a trusted proxy")
         update_proxies(cluster.spec.router, added, removed)
-        if given["router_proxy_protocol"]:
-            cluster.spec.router.proxy_protocol = given["router_proxy_protocol"] == "on"
+        if flags["router_proxy_protocol"]:
+            cluster.spec.router.proxy_protocol = flags["router_proxy_protocol"] == "on"
 
 
-def _router_login(given: dict[str, Any]) -> bytes:
+def _router_login(flags: dict[str, Any]) -> bytes:
     """Returns the registry credentials for --router-image, if --with-registry-auth is given."""
-    if not given["with_registry_auth"]:
+    if not flags["with_registry_auth"]:
         return b""
     from swarmlet.client.registry_auth import registry_auth
 
-    if not (image := given["router_image"]):
+    if not (image := flags["router_image"]):
         raise CliError("--with-registry-auth needs --router-image")
     if not (login := registry_auth(image)):
         raise CliError(f'you have no login for the registry of {image}: run "docker login"')

@@ -116,11 +116,11 @@ def df(options: GlobalOptions, template: str | None, verbose: bool) -> None:
     )
 
 
-def _write_items(found: Sequence[tuple[str, pb.DiskUsageKind]]) -> None:
+def _write_items(usages: Sequence[tuple[str, pb.DiskUsageKind]]) -> None:
     """Prints the tables of `system df --verbose`, one per type, with the node in the first column."""
     now = datetime.now(UTC)
     for kind_name, columns in _VERBOSE.items():
-        kinds = [(hostname, kind) for hostname, kind in found if kind.type == kind_name]
+        kinds = [(hostname, kind) for hostname, kind in usages if kind.type == kind_name]
         if kind_name == "Build Cache":
             click.echo(f"Build cache usage: {format_size(sum(kind.size_bytes for _, kind in kinds))}\n")
         else:
@@ -236,11 +236,11 @@ def _is_confirmed(*, all_images: bool, volumes: bool, filters: Sequence[str]) ->
     images = "images without at least one container associated to them" if all_images else "dangling images"
     removed.append(f"all {images}")
     removed.append("unused build cache")
-    listed = "\n".join(f"  - {item}" for item in removed)
-    click.echo(f"WARNING! This will remove, on every node:\n{listed}\n")
+    bullet_list = "\n".join(f"  - {item}" for item in removed)
+    click.echo(f"WARNING! This will remove, on every node:\n{bullet_list}\n")
     if filters:
-        listed = "\n".join(f"  - {text}" for text in filters)
-        click.echo(f"  Items to be pruned will be filtered with:\n{listed}\n")
+        bullet_list = "\n".join(f"  - {text}" for text in filters)
+        click.echo(f"  Items to be pruned will be filtered with:\n{bullet_list}\n")
     if not sys.stdin.isatty():
         raise CliError("cannot ask for confirmation without a terminal: use --force")
     return click.confirm("Are you sure you want to continue?")
@@ -264,12 +264,12 @@ class Conditions:
     """The filters of a prune command. Raises CliError for filters that Docker does not have for it."""
 
     def __init__(self, texts: Iterable[str]) -> None:
-        given = {condition.key: list(condition.values) for condition in filters_of(texts)}
-        self.labels = given.pop("label", [])
-        self.unwanted = given.pop("label!", [])
-        until = given.pop("until", [])
-        if given:
-            raise CliError(f"invalid filter '{next(iter(given))}': want label, label! or until")
+        values_by_key = {condition.key: list(condition.values) for condition in filters_of(texts)}
+        self.labels = values_by_key.pop("label", [])
+        self.unwanted = values_by_key.pop("label!", [])
+        until = values_by_key.pop("until", [])
+        if values_by_key:
+            raise CliError(f"invalid filter '{next(iter(values_by_key))}': want label, label! or until")
         if len(until) > 1:
             raise CliError("more than one until filter specified")
         try:

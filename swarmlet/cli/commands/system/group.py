@@ -75,9 +75,9 @@ def backup(
 
     (name,) = args
     flags = {"--insecure": insecure, "--unlock-key": unlock_key, "--passphrase-file": passphrase_file}
-    given = [flag for flag, value in flags.items() if value]
-    if len(given) > 1:
-        raise CliError(f"{' and '.join(given)} cannot be used together")
+    given_flags = [flag for flag, value in flags.items() if value]
+    if len(given_flags) > 1:
+        raise CliError(f"{' and '.join(given_flags)} cannot be used together")
     check_output(name, overwrite=force)
     passphrase = None if insecure or unlock_key else read_passphrase(passphrase_file, is_new=True)
     client = options.connect()
@@ -120,7 +120,7 @@ def _fetch(client: Client) -> tuple[pb.BackupHeader, bytes, list[str]]:
     help="File that holds the unlock key of a backup that needs one (default: prompt or standard input)",
 )
 @click.pass_obj
-def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def restore(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Make a swarm from a backup, with this node as its only manager
 
     With [user@]host[:port], it first installs Swarmlet there through ssh, and then makes the restored swarm
@@ -128,10 +128,10 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     """
     from swarmlet.node.backup import file_format
 
-    if len(args) == 1 and (given["context"] or given["no_kernel_settings"]):
+    if len(args) == 1 and (flags["context"] or flags["no_kernel_settings"]):
         raise CliError("--context and --no-kernel-settings are for a host to install on: give USER@HOST")
-    header, state = _open_backup(args[0], given["passphrase_file"], given["unlock_key_file"])
-    first = pb.RestoreRequest(header=header, advertise_addr=given["advertise_addr"] or "")
+    header, state = _open_backup(args[0], flags["passphrase_file"], flags["unlock_key_file"])
+    first = pb.RestoreRequest(header=header, advertise_addr=flags["advertise_addr"] or "")
     if len(args) == 1:
         client = options.connect_for_membership()
         response = client.once(
@@ -150,9 +150,9 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
         (host,) = hosts_from(args[1:])
         host.check()
         enroll.check_outside(host)
-        host.install(kernel_settings=not given["no_kernel_settings"])
+        host.install(kernel_settings=not flags["no_kernel_settings"])
         enroll.restore_state(options, host, first, state)
-        select(enroll.adopt_manager(options, host, given["context"]))
+        select(enroll.adopt_manager(options, host, flags["context"]))
         client = enroll.connect(options, host)
         click.echo(f"{_FORMER_NODES}.")
     click.echo('To add hosts through ssh, run "swarmlet node add [--role manager] USER@HOST...".')
@@ -272,20 +272,20 @@ def read_passphrase(file: str | None, *, is_new: bool) -> str:
             data = Path(file).read_bytes()
             # A byte order mark has always been a part of the passphrase.
             mark = codecs.BOM_UTF8.decode() if data.startswith(codecs.BOM_UTF8) else ""
-            found = mark + decode(data, file).rstrip("\n")
+            passphrase = mark + decode(data, file).rstrip("\n")
         except (OSError, ValueError) as error:
             raise CliError(f"cannot read the passphrase from {file}: {error}") from None
     else:
-        found = os.environ.get(PASSPHRASE, "")
-    if not found and not file and sys.stdin.isatty():
-        found = click.prompt("Passphrase", hide_input=True, confirmation_prompt=is_new, err=True)
-    if not found:
+        passphrase = os.environ.get(PASSPHRASE, "")
+    if not passphrase and not file and sys.stdin.isatty():
+        passphrase = click.prompt("Passphrase", hide_input=True, confirmation_prompt=is_new, err=True)
+    if not passphrase:
         instead = ", or use --insecure to save it unencrypted" if is_new else ""
         raise CliError(
             "a passphrase is needed: type it at a terminal, "
             f"or give it with --passphrase-file or in {PASSPHRASE}{instead}"
         )
-    return str(found)
+    return str(passphrase)
 
 
 @system.command("info")

@@ -121,23 +121,26 @@ def _sizes(client: Client) -> dict[tuple[str, str], int]:
     }
 
 
-def _services(found: pb.Volume) -> str:
+def _services(listed_volume: pb.Volume) -> str:
     """Returns the SERVICES column: the volume's users, or an anonymous volume's owner and mount target."""
-    if not found.HasField("unnamed"):
-        return ", ".join(sorted(found.services))
-    owner = f"{found.unnamed.service}.{found.unnamed.slot}" if found.unnamed.slot else found.unnamed.service
-    return (
-        f"{'' if found.services or found.HasField('claim') else 'left by '}{owner} at {found.unnamed.target}"
+    if not listed_volume.HasField("unnamed"):
+        return ", ".join(sorted(listed_volume.services))
+    owner = (
+        f"{listed_volume.unnamed.service}.{listed_volume.unnamed.slot}"
+        if listed_volume.unnamed.slot
+        else listed_volume.unnamed.service
     )
+    prefix = "" if listed_volume.services or listed_volume.HasField("claim") else "left by "
+    return f"{prefix}{owner} at {listed_volume.unnamed.target}"
 
 
-def _claim(found: pb.Volume) -> str:
+def _claim(listed_volume: pb.Volume) -> str:
     """Returns the CLAIM column: whether the volume is pinned or moving, and whether its last move failed."""
     from swarmlet.rules.data.volumes import SHARED, is_moving
 
-    if not found.HasField("claim"):
+    if not listed_volume.HasField("claim"):
         return ""
-    claim = found.claim
+    claim = listed_volume.claim
     word = "pinned" if claim.spec.replica == SHARED else f"pinned (replica {claim.spec.replica})"
     if is_moving(claim):
         return f"moving ({min(100, 100 * claim.move.copied_bytes // max(claim.move.size_bytes, 1))}%)"
@@ -154,7 +157,7 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
     sizes: Callable[[Client], dict[tuple[str, str], int]] = cache(_sizes)
 
     def fetch(client: Client, name: str) -> dict[str, Any]:
-        listed: Sequence[pb.Volume] = client.find(pb.Volume, pb.Filter(key="name", values=[name]))
+        candidates: Sequence[pb.Volume] = client.find(pb.Volume, pb.Filter(key="name", values=[name]))
         copies = [
             {
                 "Node": copy.hostname,
@@ -167,7 +170,7 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
                 "Current": copy.is_current,
                 "Superseded": to_docker(copy.superseded) if copy.HasField("superseded") else None,
             }
-            for copy in listed
+            for copy in candidates
             if copy.name == name
         ]
         if not copies:

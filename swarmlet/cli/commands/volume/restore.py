@@ -81,31 +81,31 @@ origin_flag = click.option(
 @replica_flag
 @wait_timeout_flag
 @click.pass_obj
-def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+def restore(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Replace a volume's data by that of a backup, or make a copy beside it
 
     Fills a new volume while the services keep running, and then restarts them on it. The present data is kept
     as a superseded copy. If the filling fails or is interrupted, nothing has changed. The accounts of a
     database keep the passwords that they have in the service that gets the data.
     """
-    _check_flags(given)
+    _check_flags(flags)
     client = options.connect()
-    if given["into"]:
-        _confirm_target(client, given["into"], args[0])
+    if flags["into"]:
+        _confirm_target(client, flags["into"], args[0])
     request = pb.RestoreVolumeRequest(
-        name=args[0], replica=given["replica"], node=given["node"], origin=given["origin"], at=given["at"]
+        name=args[0], replica=flags["replica"], node=flags["node"], origin=flags["origin"], at=flags["at"]
     )
-    request.kept_name = given["kept_name"] or ""
-    if given["into"] is None and given["file"] is None:
+    request.kept_name = flags["kept_name"] or ""
+    if flags["into"] is None and flags["file"] is None:
         responses = _restore_responses(client, request)
     else:
-        responses = _load_responses(client, request, given)
+        responses = _load_responses(client, request, flags)
     result = _follow(client, responses)
     # With --into, the replica is that of the backup, not of the volume that was replaced.
-    replica = 0 if given["into"] else request.replica
+    replica = 0 if flags["into"] else request.replica
     try:
         if not result.is_unanswered:
-            wait_for_users(client, result.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
+            wait_for_users(client, result.service_ids, timeout=flags["wait_timeout"], quiet=flags["quiet"])
     except BaseException:
         _print_result(result, replica, is_serving=False)
         raise
@@ -119,17 +119,17 @@ def restore_volume(client: Client, request: pb.RestoreVolumeRequest) -> pb.Resto
     return result
 
 
-def _check_flags(given: Mapping[str, Any]) -> None:
+def _check_flags(flags: Mapping[str, Any]) -> None:
     """Raises CliError for flags of `volume restore` that are empty or cannot be combined."""
-    sources = [given["into"], given["file"], given["kept_name"]]
+    sources = [flags["into"], flags["file"], flags["kept_name"]]
     if "" in sources:
         # Most likely a variable that is not set. Without the flag, the original would be replaced.
         raise CliError("--into, --file and --from need a name")
     if sum(map(bool, sources)) > 1:
         raise CliError("give only one of --into, --file and --from")
-    if given["file"] and (given["at"] or given["origin"] or given["replica"]):
+    if flags["file"] and (flags["at"] or flags["origin"] or flags["replica"]):
         raise CliError("--file takes no backup, so it cannot be combined with --at, --origin or --replica")
-    if (given["database"] or given["command"]) and not (given["into"] or given["file"]):
+    if (flags["database"] or flags["command"]) and not (flags["into"] or flags["file"]):
         raise CliError("--database and --command need --into or --file")
 
 
@@ -149,18 +149,18 @@ def _restore_responses(client: Client, request: pb.RestoreVolumeRequest) -> Resp
     return _once(client, client.control.RestoreVolume, lambda: request)
 
 
-def _load_responses(client: Client, backup: pb.RestoreVolumeRequest, given: Mapping[str, Any]) -> Responses:
+def _load_responses(client: Client, backup: pb.RestoreVolumeRequest, flags: Mapping[str, Any]) -> Responses:
     """Streams the responses of a LoadVolume call, for a backup (--into) or an uploaded dump (--file)."""
     request = pb.LoadVolumeRequest(
-        name=given["into"] or backup.name,
+        name=flags["into"] or backup.name,
         node=backup.node,
-        database=given["database"],
-        restore_command=given["command"],
+        database=flags["database"],
+        restore_command=flags["command"],
     )
-    if given["into"]:
+    if flags["into"]:
         request.backup.CopyFrom(backup)
         return _once(client, client.control.LoadVolume, lambda: iter([request]))
-    upload = Upload(given["file"])
+    upload = Upload(flags["file"])
     request.size_bytes = upload.size_bytes
     return upload.responses(
         client, client.control.LoadVolume, request, pb.LoadVolumeRequest(is_complete=True)
@@ -268,8 +268,8 @@ def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:
     if move.state != pb.VOLUME_MOVE_STATE_DONE:
         return f"The replacement of volume {name} has failed, so run the command again: {move.error}"
     is_here = move.source_hostname == hostname
-    former = f"in {move.kept_as}" if is_here else f"on {move.source_hostname}"
-    return f"Volume {name} has the restored data, on {hostname}. Any former data is kept {former}."
+    former_location = f"in {move.kept_as}" if is_here else f"on {move.source_hostname}"
+    return f"Volume {name} has the restored data, on {hostname}. Any former data is kept {former_location}."
 
 
 def _conclude(result: pb.RestoreVolumeResponse, replica: int) -> None:

@@ -101,7 +101,7 @@ def import_archive(
 @wait_timeout_flag
 @click.pass_obj
 def move(
-    options: GlobalOptions, /, args: tuple[str, ...], cancel: bool, replica: int | None, **given: Any
+    options: GlobalOptions, /, args: tuple[str, ...], cancel: bool, replica: int | None, **flags: Any
 ) -> None:
     """Move a volume to another node, with its services and their other volumes
 
@@ -125,20 +125,20 @@ def move(
         takes_others=True,
     )
     begun = _begin_move(client, request)
-    if cancel or given["detach"]:
+    if cancel or flags["detach"]:
         click.echo(name)
         return
     if begun.was_moved:
         click.echo(f"Volume {name} is on {node} already.")
     else:
-        display = display_for(quiet=given["quiet"])
+        display = display_for(quiet=flags["quiet"])
         with may_be_left("volume ls"):
             try:
                 claims = _follow_move(client, begun, display)
             finally:
                 display.close()
         _report_move(claims)
-    wait_for_users(client, begun.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
+    wait_for_users(client, begun.service_ids, timeout=flags["wait_timeout"], quiet=flags["quiet"])
 
 
 def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeResponse:
@@ -200,14 +200,14 @@ def _follow_move(client: Client, begun: pb.MoveVolumeResponse, display: Display)
     """Shows the move's progress; returns its claims once it has ended."""
     from swarmlet.rules.data.volumes import is_moving
 
-    known: dict[str, pb.VolumeClaim] = {}
+    claims_by_id: dict[str, pb.VolumeClaim] = {}
     for response in client.stream(client.control.Watch, lambda: pb.WatchRequest(kinds=["volume_claim"])):
         for claim in (event.object.volume_claim for event in response.events):
             if claim.id in begun.claim_ids:
-                known[claim.id] = claim
-        if response.continues or len(known) < len(begun.claim_ids):
+                claims_by_id[claim.id] = claim
+        if response.continues or len(claims_by_id) < len(begun.claim_ids):
             continue
-        claims = [known[claim_id] for claim_id in begun.claim_ids]
+        claims = [claims_by_id[claim_id] for claim_id in begun.claim_ids]
         if any(claim.move.operation_id != begun.operation_id for claim in claims):
             raise CliError('the volume was claimed or moved again meanwhile: see "swarmlet volume ls"')
         text, share = _progress([claim.move for claim in claims])

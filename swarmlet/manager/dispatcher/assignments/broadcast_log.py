@@ -76,20 +76,20 @@ class BroadcastLog:
         if not self._changes or self._changes[-1][0] <= revision:
             # Do not cache this result: revisions also rise without a change that would clear the cache.
             return b""
-        known = revision if takes_changes else 0
-        return self._once((revision, known), lambda: self._deltas(revision, known))
+        base_revision = revision if takes_changes else 0
+        return self._once((revision, base_revision), lambda: self._deltas(revision, base_revision))
 
-    def _deltas(self, revision: int, known: int) -> list[bytes]:
+    def _deltas(self, revision: int, base_revision: int) -> list[bytes]:
         """Returns a message part for each key changed after `revision`, and one for the digest.
 
-        Each part is the key's delta since the revision `known`, or its full value if `known` is 0.
+        Each part is the key's delta since `base_revision`, or its full value if that is 0.
         """
         keys: dict[str, None] = {}
         for changed, key in reversed(self._changes):
             if changed <= revision:
                 break
             keys[key] = None
-        return [*(self._notify(key, known) for key in reversed(keys)), self._digest_part()]
+        return [*(self._notify(key, base_revision) for key in reversed(keys)), self._digest_part()]
 
     def _once(self, key: Hashable, make: Callable[[], Iterable[bytes]]) -> bytes:
         """Returns the joined result of `make`, cached under `key` until the next change."""

@@ -29,11 +29,11 @@ def network_settings(cluster: pb.Cluster) -> object:
 
 def shown_network(network: pb.Network) -> pb.Network:
     """Returns a copy of the network for agents, without fields that change with each allocation."""
-    shown = pb.Network()
-    shown.CopyFrom(network)
+    network_copy = pb.Network()
+    network_copy.CopyFrom(network)
     for field in ("version", "updated_at", "next_places", "former_virtual_ips"):
-        shown.ClearField(field)
-    return shown
+        network_copy.ClearField(field)
+    return network_copy
 
 
 def endpoint_facts(node: pb.Node) -> object:

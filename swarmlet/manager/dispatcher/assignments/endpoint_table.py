@@ -101,9 +101,9 @@ class ClusterEndpointTable:
         """
         old = self._entries.get(service_id)
         if old is not None and task_ids is not None and view.services.get(service_id) is not None:
-            found = {task_id: endpoint_of(view, task_id, old.head) for task_id in task_ids}
-            if old.keeps_networks(found):
-                return self._change(old, found)
+            new_endpoints = {task_id: endpoint_of(view, task_id, old.head) for task_id in task_ids}
+            if old.keeps_networks(new_endpoints):
+                return self._change(old, new_endpoints)
         new = endpoints_of(view, service_id)
         if new is None:
             return None if old is None else self._replace(service_id, None)
@@ -113,28 +113,30 @@ class ClusterEndpointTable:
         gone = old.endpoints.keys() - entry.endpoints.keys()
         return self._change(old, {**entry.endpoints, **dict.fromkeys(gone)})
 
-    def _change(self, entry: _Entry, found: Mapping[str, pb.TaskEndpoint | None]) -> Collection[str] | None:
-        """Updates the endpoints of some tasks of an entry; `found` has None for a task without one.
+    def _change(
+        self, entry: _Entry, new_endpoints: Mapping[str, pb.TaskEndpoint | None]
+    ) -> Collection[str] | None:
+        """Updates the endpoints of some tasks of an entry; `new_endpoints` has None for a task without one.
 
         Returns None if nothing changed, else the ids of the tasks that now get no new connections, or get
         them only as a last resort.
         """
         changed = {
             task_id: endpoint
-            for task_id, endpoint in found.items()
+            for task_id, endpoint in new_endpoints.items()
             if entry.endpoints.get(task_id) != endpoint
         }
         if not changed:
             return None
         self.revision += 1
         if entry.networks is None:
-            former = [
+            former_endpoints = [
                 entry.endpoints[task_id].SerializeToString()
                 for task_id in changed
                 if task_id in entry.endpoints
             ]
             new = [endpoint.SerializeToString() for endpoint in changed.values() if endpoint is not None]
-            self._for_all.note(self.revision, entry.service_id, gone=former, new=new)
+            self._for_all.note(self.revision, entry.service_id, gone=former_endpoints, new=new)
         demoted_ids = [
             task_id
             for task_id, new in changed.items()
@@ -172,11 +174,11 @@ class ClusterEndpointTable:
 class _Entry:
     """One service's endpoints, with their recent deltas."""
 
-    def __init__(self, found: pb.ServiceEndpoints, networks: frozenset[str] | None) -> None:
-        self.service_id = found.service_id
-        self.endpoints = {endpoint.task_id: endpoint for endpoint in found.endpoints}
+    def __init__(self, service_endpoints: pb.ServiceEndpoints, networks: frozenset[str] | None) -> None:
+        self.service_id = service_endpoints.service_id
+        self.endpoints = {endpoint.task_id: endpoint for endpoint in service_endpoints.endpoints}
         self.head = pb.ServiceEndpoints()
-        self.head.CopyFrom(found)
+        self.head.CopyFrom(service_endpoints)
         self.head.ClearField("endpoints")
         self.networks = networks
         """The networks whose nodes receive the entry; None if it is broadcast to all nodes."""
@@ -185,16 +187,16 @@ class _Entry:
         self._changes: deque[tuple[int, bytes]] = deque()
         self._whole: bytes | None = None
 
-    def keeps_networks(self, found: Mapping[str, pb.TaskEndpoint | None]) -> bool:
+    def keeps_networks(self, new_endpoints: Mapping[str, pb.TaskEndpoint | None]) -> bool:
         """Whether the entry is sure to go to the same nodes as before once it has these endpoints."""
         if self.head.ports or self.head.routes:
             return True
         if not self.head.networks:
             return False
-        own = {network.network_id for network in self.head.networks}
-        touched = [*found.values(), *(self.endpoints.get(task_id) for task_id in found)]
+        network_ids = {network.network_id for network in self.head.networks}
+        touched = [*new_endpoints.values(), *(self.endpoints.get(task_id) for task_id in new_endpoints)]
         return all(
-            network.network_id in own
+            network.network_id in network_ids
             for endpoint in touched
             if endpoint is not None
             for network in endpoint.networks

@@ -94,10 +94,10 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
 
     Older nodes find a target port by its published port.
     """
-    own = [
+    task_ports = [
         task_port for task_port in task.endpoint.ports if task_port.publish_mode == pb.PUBLISH_MODE_INGRESS
     ]
-    target_of = targets_in_task(own)
+    target_of = targets_in_task(task_ports)
     served, is_same = [], True
     for port in published:
         target = target_of(port)
@@ -107,7 +107,7 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
             served[-1].CopyFrom(port)
             served[-1].target_port = target
     # If the task serves no published port, return its own ports: an empty list means the service's ports.
-    return () if is_same else served or own
+    return () if is_same else served or task_ports
 
 
 def _own_routes(view: Tables, task: pb.Task, routes: Sequence[pb.Route]) -> pb.TaskRoutes | None:

@@ -35,19 +35,19 @@ class ShownNetworks:
         if stored is None:
             self._shown.pop(network_id, None)
             return None
-        former = self._shown.get(network_id)
-        if former is not None and former[0] is stored:
-            return former[1]
-        shown = change_filters.shown_network(stored)
-        if former is not None and former[1] == shown:
-            shown = former[1]
-        self._shown[network_id] = stored, shown
+        cache_entry = self._shown.get(network_id)
+        if cache_entry is not None and cache_entry[0] is stored:
+            return cache_entry[1]
+        network_copy = change_filters.shown_network(stored)
+        if cache_entry is not None and cache_entry[1] == network_copy:
+            network_copy = cache_entry[1]
+        self._shown[network_id] = stored, network_copy
         # Evict removed networks here: `get` is never called for one that was removed after its last task.
         if len(self._shown) > len(networks := self._store.view.networks):
             self._shown = {
                 key: cached for key, cached in self._shown.items() if networks.get(key) is not None
             }
-        return shown
+        return network_copy
 
     def keys(self) -> bytes:
         """The overlay keys, serialised."""
@@ -170,8 +170,8 @@ class NetworkAssignments:
 
     def _is_attached(self) -> bool:
         """Whether this session's node takes part in overlay networks."""
-        own = self._source.store.view.nodes.get(self._node_id)
-        return own is not None and networks.is_attached(own)
+        node = self._source.store.view.nodes.get(self._node_id)
+        return node is not None and networks.is_attached(node)
 
     def _needs_addresses(self) -> bool:
         """Whether this session's node has overlays or relays. The nodes of a lab on loopback have neither."""
@@ -194,16 +194,16 @@ class NetworkAssignments:
 
     def _known_networks(self, view: Tables) -> list[str]:
         """Returns the ids of all networks that the node must be sent."""
-        found: list[str] = []
+        network_ids: list[str] = []
         if self._is_attached():
-            found.extend(
+            network_ids.extend(
                 network.id
                 for network in view.networks
                 if network.spec.ingress or networks.takes_standalone_containers(network)
             )
         for task in view.tasks.find("node", self._node_id):
-            found.extend(attachment.network.id for attachment in task.networks_attachments)
-        return [network_id for network_id in dict.fromkeys(found) if self._needs(view, network_id)]
+            network_ids.extend(attachment.network.id for attachment in task.networks_attachments)
+        return [network_id for network_id in dict.fromkeys(network_ids) if self._needs(view, network_id)]
 
     def _needs(self, view: Tables, network_id: str) -> bool:
         """Whether the node must be sent the network."""
@@ -227,13 +227,13 @@ class NetworkAssignments:
                 if self._networks.pop(network_id, None) is not None:
                     assignments.removed_network_ids.append(network_id)
                 continue
-            shown, own = self._source.networks.get(network_id), self._own_part(view, network_id)
-            if shown is None or self._networks.get(network_id) == (shown, own):
+            network_copy, node_part = self._source.networks.get(network_id), self._own_part(view, network_id)
+            if network_copy is None or self._networks.get(network_id) == (network_copy, node_part):
                 continue
-            self._networks[network_id] = shown, own
+            self._networks[network_id] = network_copy, node_part
             sent = assignments.networks.add()
-            sent.CopyFrom(shown)
-            sent.MergeFromString(own)
+            sent.CopyFrom(network_copy)
+            sent.MergeFromString(node_part)
         return changed
 
     def _send_overlay_keys(self, assignments: pb.Assignments) -> None:

@@ -40,11 +40,11 @@ class NodeAddresses:
         sent = None if node is None else address_part(node)
         if self._sent.get(node_id) == sent:
             return False
-        former = self._sent.pop(node_id, None)
+        former_entry = self._sent.pop(node_id, None)
         if sent is not None:
             self._sent[node_id] = sent
         self.revision += 1
-        self._deltas.note(self.revision, node_id, gone=filter(None, [former]), new=filter(None, [sent]))
+        self._deltas.note(self.revision, node_id, gone=filter(None, [former_entry]), new=filter(None, [sent]))
         return True
 
     @property

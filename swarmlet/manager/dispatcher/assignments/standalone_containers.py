@@ -22,9 +22,9 @@ def standalone_of(node: pb.Node) -> Iterator[pb.Guest]:
         return
     free = set(networks.standalone_addresses(node))
     for standalone in node.description.guests:
-        place = (standalone.network_id, standalone.address)
-        if place in free and ":" not in standalone.address:
-            free.remove(place)
+        address_key = (standalone.network_id, standalone.address)
+        if address_key in free and ":" not in standalone.address:
+            free.remove(address_key)
             yield standalone
 
 
@@ -76,12 +76,12 @@ def entry_of(view: Tables, entry_id: str) -> pb.ServiceEndpoints | None:
     if node.status.state == pb.NODE_STATE_DOWN:
         endpoint.state = pb.ENDPOINT_STATE_STARTING
         endpoint.absence = pb.ABSENCE_MAY_SERVE if is_silent(node) else pb.ABSENCE_KEEPS_CONNECTIONS
-    place = endpoint.networks.add(network_id=standalone.network_id, addresses=[standalone.address])
+    attachment = endpoint.networks.add(network_id=standalone.network_id, addresses=[standalone.address])
     shares = [share for share in node.shares if share.network_id == network.id]
     held = {address for share in shares for address in networks.ipv6_addresses_of(share, network)}
     held.update(lease.address for lease in node.leases if lease.network_id == network.id)
     if ":" in standalone.address6 and standalone.address6 in held:
-        place.addresses.append(standalone.address6)
+        attachment.addresses.append(standalone.address6)
     return entry
 
 

@@ -138,7 +138,7 @@ class Relay:
 
     async def run(self) -> None:
         """Keeps a link to the leader, which then knows that it can send agents here. Runs until cancelled."""
-        seen = 0
+        change_count = 0
         while True:
             leader = self._raft.leader
             if self._link is not None and leader is not None and leader.node_id != self._link.leader_id:
@@ -151,7 +151,7 @@ class Relay:
                     await self._current_link(self._find_leader)
             with suppress(TimeoutError):
                 async with asyncio.timeout(LINK_SECONDS):
-                    seen = await self._raft.leadership(seen)
+                    change_count = await self._raft.leadership(change_count)
 
     async def close(self) -> None:
         """Closes the link to the leader. Call it after the agents' connections have ended."""

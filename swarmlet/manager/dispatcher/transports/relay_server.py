@@ -45,9 +45,9 @@ class RelayedSessions:
 
     def accept(self, manager: Peer) -> asyncio.Protocol:
         """The protocol of a new connection from this manager; closes its former one."""
-        former = self._links.get(manager.node_id)
-        if former is not None:
-            former.abort()
+        former_link = self._links.get(manager.node_id)
+        if former_link is not None:
+            former_link.abort()
         link = self._links[manager.node_id] = _Link(manager, self)
         return link
 
@@ -211,12 +211,12 @@ class _Link(Connection):
         if not self._orders:
             self._loop.call_soon(self._send)
         key = (tail, head is None, is_end)
-        place = self._order_of.get(key, -1)
-        if place < self._latest.get(number, 0):
-            place = self._order_of[key] = len(self._orders)
+        position = self._order_of.get(key, -1)
+        if position < self._latest.get(number, 0):
+            position = self._order_of[key] = len(self._orders)
             self._orders.append(pb.RelayOrder(tail=tail, is_end=is_end))
-        self._latest[number] = place
-        order = self._orders[place]
+        self._latest[number] = position
+        order = self._orders[position]
         order.sessions.append(number)
         if head is not None:
             order.heads.append(head)
@@ -240,10 +240,10 @@ class _Link(Connection):
 
         Otherwise gives the payload a new number, under which the relay caches it.
         """
-        known = self._tails.get(order.tail)
-        if known is not None:
+        tail_number = self._tails.get(order.tail)
+        if tail_number is not None:
             order.ClearField("tail")
-            order.tail_number = known
+            order.tail_number = tail_number
             return
         self._tail_number += 1
         self._tails[order.tail] = order.tail_number = self._tail_number

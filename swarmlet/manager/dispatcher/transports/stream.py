@@ -42,11 +42,11 @@ class AgentStreams:
         """The protocol of a new connection from this node."""
         stream = _Stream(peer, peer_address, self)
         self._open[stream] = None
-        former = self._newest.get(peer.node_id)
+        former_stream = self._newest.get(peer.node_id)
         self._newest[peer.node_id] = stream
-        if former is not None and former.session is None:
+        if former_stream is not None and former_stream.session is None:
             # A node has one connection at a time: an older one is left over from a daemon that has ended.
-            former.abort()
+            former_stream.abort()
         return stream
 
     @property

@@ -45,12 +45,12 @@ from swarmlet.store.volumes import ignores_claims, way_off_node
 
 def compare(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]:
     """Yields what the service loses, and None where the work may pause."""
-    former = outcome.former
-    if former is None:
+    former_service = outcome.former
+    if former_service is None:
         return
-    if all(ignores_claims(spec.task_template.placement) for spec in (former.spec, outcome.spec)):
+    if all(ignores_claims(spec.task_template.placement) for spec in (former_service.spec, outcome.spec)):
         return
-    comparison = _Comparison(trial, outcome, former.spec)
+    comparison = _Comparison(trial, outcome, former_service.spec)
     for slot in outcome.slots:
         yield from comparison.of_slot(slot)
         yield None
@@ -77,9 +77,11 @@ class _Comparison:
         self.new_slots = {}
         if self.is_renamed and self.spec.mode.HasField("replicated"):
             # The new service counts from 1, whichever slots the former one had.
-            former = {slot.slot for slot in self.outcome.slots}
+            former_slots = {slot.slot for slot in self.outcome.slots}
             created = self.outcome.successor_ids.keys()
-            self.new_slots = dict(zip(sorted(former - created), sorted(created - former), strict=False))
+            self.new_slots = dict(
+                zip(sorted(former_slots - created), sorted(created - former_slots), strict=False)
+            )
 
     def of_slot(self, slot: SlotData) -> Iterator[pb.Loss]:
         """Yields the slot's losses of data: its next task runs on another node, or mounts something else.
@@ -118,14 +120,14 @@ class _Comparison:
         staying = [slot for slot in filled if is_desired(slot.task) and slot.slot not in outcome.ended]
         is_tied_to_one_node = len(filled) == 1 and bool(self.former.task_template.placement.constraints)
         if ending:
-            left = ending
+            abandoned_slots = ending
         elif is_tied_to_one_node or not staying:
-            left = filled
+            abandoned_slots = filled
         else:
-            left = []
-        if not left:
+            abandoned_slots = []
+        if not abandoned_slots:
             return
-        last = max(left, key=lambda slot: slot.task.running_since.ToNanoseconds())
+        last = max(abandoned_slots, key=lambda slot: slot.task.running_since.ToNanoseconds())
         new_slots = outcome.successor_ids.keys() - {slot.slot for slot in filled}
         new_nodes = sorted(node_id for _, node_id in new_slots)
         runs_nowhere = bool(ending) and not staying and not new_nodes
@@ -257,22 +259,22 @@ class _Comparison:
 
     def _mounts(self, task: pb.Task) -> dict[str, Storage]:
         """Returns the task's storage by mount target, with the names that it has on the node."""
-        found = {
+        storage_by_target = {
             target: storage._replace(source=name_for(task, storage))
             for target, storage in mounts_by_target(task.spec).items()
         }
         if keeps_unnamed(self.trial.view, task):
             for volume in inherited_by(self.trial.view, task):
-                found[volume.target] = Storage(pb.MOUNT_TYPE_VOLUME, volume.name, volume.target)
-        return found
+                storage_by_target[volume.target] = Storage(pb.MOUNT_TYPE_VOLUME, volume.name, volume.target)
+        return storage_by_target
 
     def _of_other_mount(
         self, slot: SlotData, data: Data, task: pb.Task, mounts: dict[str, Storage]
     ) -> pb.Loss:
         """Returns the loss of data that the next task does not mount; a risk if its new mount has data."""
         node_id = _node_of(task) or data.node_id
-        known = claimable_names(slot.task)
-        added = [name for name in claimable_names(task) if name not in known]
+        old_names = claimable_names(slot.task)
+        added = [name for name in claimable_names(task) if name not in old_names]
         new = mounts.get(data.target)
         if new is not None:
             candidates = [new.source] if new.source != data.name else []
@@ -424,11 +426,11 @@ class _Comparison:
         if others and others <= taken:
             what = describe_claimed(data.name)
             return f"its data can move only to a further node: the others have the {what} of another replica"
-        advice = way_off_node(self.view, claim, data.node_id, "NODE")
+        remedy = way_off_node(self.view, claim, data.node_id, "NODE")
         if self.placement.constraints and not others and self._fits(data.node_id):
-            return f"no other node meets its constraints. Once one does, {advice}"
+            return f"no other node meets its constraints. Once one does, {remedy}"
         if self._fits(data.node_id) or len(fitting) != 1:
-            return advice
+            return remedy
         host = self.view.hostname(fitting[0].id)
         has_volume = data.name in fitting[0].description.volumes.names
         if has_volume or filled_at(self.view, data.name, fitting[0].id) is not None:

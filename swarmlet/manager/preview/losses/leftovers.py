@@ -48,7 +48,7 @@ def forgotten_data(change: ProposedChange) -> Iterator[pb.Loss]:
     claims.sort(key=lambda claim: _last_use(claim).ToNanoseconds(), reverse=True)
     stack = change.request.stack
     for spec, name, target in new:
-        found: list[tuple[str, pb.Loss]] = []
+        project_losses: list[tuple[str, pb.Loss]] = []
         for claim in claims:
             if claim.spec.name == name:
                 continue
@@ -65,8 +65,8 @@ def forgotten_data(change: ProposedChange) -> Iterator[pb.Loss]:
                 continue
             is_unused = all(map(is_stopped, mounting))
             if loss := _evaluate_claim(change, spec, name, claim, project, is_unused=is_unused):
-                found.append((project, loss))
-        yield from _relevant(found, stack)
+                project_losses.append((project, loss))
+        yield from _relevant(project_losses, stack)
 
 
 def _is_new_service(change: ProposedChange, spec: pb.ServiceSpec) -> bool:
@@ -105,16 +105,16 @@ def _evaluate_claim(
     return None
 
 
-def _relevant(found: list[tuple[str, pb.Loss]], stack: str) -> list[pb.Loss]:
+def _relevant(project_losses: list[tuple[str, pb.Loss]], stack: str) -> list[pb.Loss]:
     """Chooses which losses to report. Each comes with its project; the data that was used last is first."""
     refusals: dict[str, pb.Loss] = {}
-    for project, loss in found:
+    for project, loss in project_losses:
         if loses_data(loss):
             refusals.setdefault(project, loss)
     if next(iter(refusals), None) == stack:
         return [refusals[stack]]
     # Only the user knows which of several projects this one continues, so all of them are named.
-    return list(refusals.values()) or [loss for _, loss in found[:1]]
+    return list(refusals.values()) or [loss for _, loss in project_losses[:1]]
 
 
 def _last_use(claim: pb.VolumeClaim) -> Timestamp:
@@ -172,8 +172,8 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
     uses = [use for use in claim.uses if use.target == target and use.stack]
     if any(use.service == spec.name for use in uses):
         return stack
-    if former := [use.stack for use in uses if use.service == use.stack + key]:
-        return former[-1]
+    if former_stacks := [use.stack for use in uses if use.service == use.stack + key]:
+        return former_stacks[-1]
     # Releases before feature level 6 have recorded no uses.
     if not claim.uses and suffix and claim.spec.name.endswith(suffix) and not is_path(claim.spec.name):
         return claim.spec.name.removesuffix(suffix)
@@ -216,17 +216,17 @@ def _refusal(
     old = claim.spec
     node = view.nodes.get(old.node_id) or pb.Node()
     copy = how_to_copy(view, old.name, old.node_id, name, old.node_id)
-    left = f"that project {project} has left in {describe_claimed(old.name)} on {old.hostname}"
+    leftover_text = f"that project {project} has left in {describe_claimed(old.name)} on {old.hostname}"
     if claim.HasField("unused_since"):
-        left += f" (last used {claim.unused_since.ToDatetime():%Y-%m-%d %H:%M} UTC)"
+        leftover_text += f" (last used {claim.unused_since.ToDatetime():%Y-%m-%d %H:%M} UTC)"
     remedy = f"to go on with that data, {_how_to_keep(change, name, old.name, project)}; or {copy}"
     if _is_new(view, name):
         constraints = spec.task_template.placement.constraints
         is_fit = node.status.state == pb.NODE_STATE_READY and node_matches(constraints, node)
-        text = f"the new {describe_claimed(name)}, without the data {left}"
+        text = f"the new {describe_claimed(name)}, without the data {leftover_text}"
         remedy += f". To start empty, run {how_to_claim(view, name, old.node_id if is_fit else '')}"
     else:
-        text = f"{describe_claimed(name)}, without the newer data {left}"
+        text = f"{describe_claimed(name)}, without the newer data {leftover_text}"
         text += f", which {COPIED_EARLY}" if _is_early_copy(view, name, claim) else ""
     text = f"service {spec.name} would start on {text}"
     return pb.Loss(kind=pb.LOSS_KIND_EMPTY_VOLUME, service=spec.name, text=text, remedy=remedy)

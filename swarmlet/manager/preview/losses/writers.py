@@ -50,8 +50,8 @@ def volume_writers(change: ProposedChange) -> Iterator[pb.Loss]:
             # `compose up` refuses where other commands only ask, so a guess is not enough for it.
             is_loss = has_data and (spec.name not in change.project or _is_database(spec))
             yield _loss(spec, warning, "", has_data=is_loss)
-        known = _volumes(change, current.spec) if current is not None else {}
-        new = [storage for name, storage in _volumes(change, spec).items() if name not in known]
+        current_volumes = _volumes(change, current.spec) if current is not None else {}
+        new = [storage for name, storage in _volumes(change, spec).items() if name not in current_volumes]
         if new and not writers:
             # This reads all services of the swarm, so it is done at most once.
             writers = _writers_by_volume(change)
@@ -80,13 +80,13 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
     used = {(task.node_id, path) for task in filter(is_desired, present) for path in written_paths(task)}
     was_alone = current is None or current.spec.mode.replicated.replicas <= 1
     is_refused = second_writer_refusal(spec, None if current is None else current.spec, trial.before.nodes)
-    seen: set[tuple[str, str]] = set()
+    visited_paths: set[tuple[str, str]] = set()
     for slot in outcome.successor_ids:
         task = trial.successor(outcome, slot) or pb.Task()
         for path in written_paths(task) if task.status.state == pb.TASK_STATE_ASSIGNED else ():
-            if (task.node_id, path) in seen:
+            if (task.node_id, path) in visited_paths:
                 continue
-            seen.add((task.node_id, path))
+            visited_paths.add((task.node_id, path))
             storage = Storage(pb.MOUNT_TYPE_BIND, path, "")
             has_data = filled_at(trial.before, path, task.node_id) is not None
             is_new = (task.node_id, path) not in used
@@ -111,7 +111,7 @@ def _writers_by_volume(change: ProposedChange) -> dict[str, list[pb.ServiceSpec]
 
 def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.ServiceSpec]:
     """The services whose tasks in other slots write to the path on the task's node, after the change."""
-    found = {}
+    specs_by_name = {}
     for other in trial.view.tasks.find("local_volume", path):
         service = trial.view.services.get(other.service_id)
         is_own = (other.service_id, slot_of(other)) == (task.service_id, slot_of(task))
@@ -121,8 +121,8 @@ def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.Servic
             # A stopped or removed service has a task in the trial only to see where it would go.
             spec = trial.change.specs.get(name) or (trial.before.services.by_name(name) or service).spec
             if not (is_stopped(spec) or name in trial.change.removed):
-                found[name] = spec
-    return list(found.values())
+                specs_by_name[name] = spec
+    return list(specs_by_name.values())
 
 
 def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
@@ -140,8 +140,8 @@ def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     old = spec if current is None else current.spec
     added: dict[str, list[str]] = {}
     for kind in () if is_rollback else rollout_configs(spec):
-        known = set() if current is None or allows_writers(old) else _shared_in(kind, view, old, old)
-        for path in (_shared_in(kind, view, spec, spec) | _shared_in(kind, view, old, spec)) - known:
+        shared_paths = set() if current is None or allows_writers(old) else _shared_in(kind, view, old, old)
+        for path in (_shared_in(kind, view, spec, spec) | _shared_in(kind, view, old, spec)) - shared_paths:
             added.setdefault(path, []).append(kind)
     # Under another name, or on a new path, the tasks first meet in a later update.
     used = {data.name for slot in outcome.slots for data in slot.data} if current is not None else set()

@@ -105,7 +105,7 @@ def test_the_search_for_a_free_block_does_not_scan_all_allocated_blocks() -> Non
         return address in taken
 
     for number in range(500):
-        found = pool.free_block(16, is_taken, given=16 * number)
+        found = pool.free_block(16, is_taken, shared_count=16 * number)
         assert found is not None
         taken.update(f"{address}/16" for address in found)
 
