@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 
 import structlog
 
 from swarmlet.agent.link import ManagerLink
-from swarmlet.agent.ports.udp import mark_closed_udp_ports
+from swarmlet.agent.ports.sockets import open_sockets
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.network.proxy.port_probes import probe_host_ports
 from swarmlet.network.table import ServiceProxy
+from swarmlet.runtime.base import TaskController
 from swarmlet.util.task_set import TaskSet, cancel
 
 AT_ONCE_MAX = 4
@@ -92,7 +93,7 @@ class NetworkDiagnostics:
                     report.ports.extend(await probe_host_ports(ports, examination.service_id, self._address))
                     for machine in list(self._worker.machines()):
                         if machine.status.state == machine.desired == pb.TASK_STATE_RUNNING:
-                            await mark_closed_udp_ports(machine.task, machine.controller, report.ports)
+                            await _mark_closed_udp_ports(machine.task, machine.controller, report.ports)
                 return report
         except TimeoutError:
             return pb.NetworkReport(
@@ -101,3 +102,28 @@ class NetworkDiagnostics:
         except Exception as error:
             log.exception("cannot examine the networks")
             return pb.NetworkReport(errors=[f"cannot examine the networks: {error}"])
+
+
+async def _mark_closed_udp_ports(
+    task: pb.Task, controller: TaskController, probes: Iterable[pb.PortProbe]
+) -> None:
+    """Marks the probes of the running task's UDP ports as refused where it has no socket."""
+    targets = {port.target_port for port in task.endpoint.spec.ports if port.protocol == pb.PORT_PROTOCOL_UDP}
+    if not targets:
+        return
+    task_probes = [
+        probe
+        for probe in probes
+        if probe.service_id == task.service_id
+        and probe.port.protocol == pb.PORT_PROTOCOL_UDP
+        and (probe.answered or probe.is_elsewhere)
+    ]
+    if not task_probes:
+        return
+    # The task may end meanwhile, or be out of sight.
+    with suppress(NotFound, FailedPrecondition, OSError):
+        async with open_sockets(task, controller) as sockets:
+            closed = set() if sockets is None else targets - await sockets.udp_listeners(targets)
+        for probe in task_probes:
+            if probe.port.target_port in closed:
+                probe.answered, probe.refused_by_tasks, probe.error = False, True, "nothing listens"

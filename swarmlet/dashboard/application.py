@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from functools import partial
 from typing import Final
 
 import structlog
 from aiohttp import WSCloseCode, web
 
 from swarmlet.api.errors import SwarmletError
+from swarmlet.control.resources.webhooks import call_as_hook
 from swarmlet.control.serving.frontend import Node
-from swarmlet.dashboard import actions, cookies, details, shell, stacks, webhooks, websocket
+from swarmlet.dashboard import actions, cookies, details, shell, stacks, websocket
 from swarmlet.dashboard.assets import Asset, Assets
 from swarmlet.dashboard.auth import Authenticator
 from swarmlet.dashboard.failover import other_pages
@@ -21,6 +23,7 @@ from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, AppState, 
 from swarmlet.dashboard.usage.plots import Plots
 from swarmlet.dashboard.usage.poller import UsagePoller
 from swarmlet.monitoring.feed import Feed
+from swarmlet.transport.hooks import respond_to_hook
 
 _CACHE_FOREVER: Final = "public, max-age=31536000, immutable"
 
@@ -44,7 +47,7 @@ def make_application(
             web.post("/api/logout", _logout),
             web.post("/api/act", actions.act),
             web.post("/api/plan", stacks.preview),
-            web.post(f"{WEBHOOKS}{{secret}}", webhooks.call),
+            web.post(f"{WEBHOOKS}{{secret}}", _call_webhook),
             web.get("/api/stack/{name}", stacks.file),
             web.get("/api/who", details.current_user),
             web.get("/api/here", _ping),
@@ -165,3 +168,9 @@ def _asset_response(request: web.Request, asset: Asset) -> web.Response:
     if is_packed:
         response.headers["Content-Encoding"] = "gzip"
     return response
+
+
+async def _call_webhook(request: web.Request) -> web.Response:
+    """Handles a request to the webhook whose secret is in the path. That secret is the only login."""
+    control_for = request.app[PARTS].node.control
+    return await respond_to_hook(request, request.match_info["secret"], partial(call_as_hook, control_for))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections.abc import Set as AbstractSet
+from contextlib import aclosing, suppress
 from typing import Any, Final
 
 from aiohttp import web
@@ -33,15 +35,17 @@ from swarmlet.engineapi.local_networks import (
     swarm_network_id,
     to_swarm_network,
 )
-from swarmlet.engineapi.network_usage import networks_in_use, wait_for_report
 from swarmlet.engineapi.params import PruneConditions, filters_of, is_true, json_of
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import done, json_response
 from swarmlet.engineapi.versions import version_of
+from swarmlet.rules.services.in_use import rollback_specs
 from swarmlet.runtime.docker.api.connection import EngineRefused
 
 _NAMES_ARE_UNIQUE_SINCE: Final = (1, 44)
 _LEADER_TIMEOUT_SECONDS: Final = 3.0
+REPORT_TIMEOUT_SECONDS: Final = 10.0
+"""How long a removal waits until the managers know which containers have left the network."""
 
 
 async def list_networks(request: web.Request) -> web.Response:
@@ -76,7 +80,7 @@ async def _manager_networks(
         # Every engine has its own of these.
         stored_networks = [network for network in stored_networks if not networks.is_predefined(network)]
     if dangling:
-        used = await networks_in_use(control)
+        used = await _networks_in_use(control)
         stored_networks = [network for network in stored_networks if _is_dangling(network, used) in dangling]
     return await asyncio.to_thread(lambda: [network_resource(network) for network in stored_networks])
 
@@ -270,7 +274,7 @@ async def _wait_for_former_containers(request: web.Request, engine: Engine, netw
     with contextlib.suppress(Unavailable):
         current = await containers_on(engine, network_id)
         endpoints = {container["EndpointID"] for container in current.values()}
-        await wait_for_report(control_of(request), node_of(request).info().node_id, network_id, endpoints)
+        await _wait_for_report(control_of(request), node_of(request).info().node_id, network_id, endpoints)
 
 
 async def change_members(request: web.Request) -> web.StreamResponse:
@@ -358,3 +362,38 @@ ROUTES = (
     ("POST", "/networks/{id}/{change:connect|disconnect}", change_members),
     ("POST", "/networks/prune", prune),
 )
+
+
+async def _networks_in_use(control: ControlInterface) -> set[str]:
+    """The ids of networks that a service, its rollback, a task or another container uses."""
+    services = (await control.list_services(pb.ListServicesRequest())).services
+    tasks = (await control.list_tasks(pb.ListTasksRequest())).tasks
+    nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
+    specs = [*(service.spec.task_template for service in services), *(task.spec for task in tasks)]
+    specs += (spec.task_template for service in services for spec in rollback_specs(service))
+    used = {attachment.target for spec in specs for attachment in spec.networks}
+    return used | {standalone.network_id for node in nodes for standalone in node.description.guests}
+
+
+async def _wait_for_report(
+    control: ControlInterface, node_id: str, network_id: str, endpoints: AbstractSet[str]
+) -> None:
+    """Returns when the node is known to have no other containers on the network than those with `endpoints`.
+
+    Also returns after REPORT_TIMEOUT_SECONDS; control then refuses to remove the network.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(REPORT_TIMEOUT_SECONDS):
+            async with aclosing(control.watch(pb.WatchRequest(kinds=["node"]))) as responses:
+                async for response in responses:
+                    for node in (event.object.node for event in response.events):
+                        if node.id == node_id and _standalone_endpoint_ids(node, network_id) <= endpoints:
+                            return
+
+
+def _standalone_endpoint_ids(node: pb.Node, network_id: str) -> set[str]:
+    return {
+        standalone.endpoint_id
+        for standalone in node.description.guests
+        if standalone.network_id == network_id
+    }

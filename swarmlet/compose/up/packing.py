@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
-from pathlib import Path
+import os
+import posixpath
+import stat
+from collections.abc import Iterable, Mapping, Sequence, Set
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.changes import FileChanges
 from swarmlet.compose.up.checkout import folders
 from swarmlet.compose.up.checkout.archive import Archive, pack
-from swarmlet.compose.up.checkout.folders import CannotSend
-from swarmlet.compose.up.kinds import Kind
+from swarmlet.compose.up.checkout.folders import CannotSend, Entry
+from swarmlet.compose.up.kinds import Kind, Mount
 from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import object_name
 from swarmlet.compose.up.ownership.sources import Sources, slug
 from swarmlet.compose.up.swarm.deployed import MODIFIED_LABEL, SOURCE_LABEL, Deployed
 from swarmlet.compose.up.sync.contents import Contents
-from swarmlet.compose.up.sync.links import stray_link
 from swarmlet.compose.up.sync.single_file import version_to_send
 from swarmlet.rules.data.project_files import (
     PACKED_BYTES_MAX,
@@ -140,7 +142,7 @@ class Packer:
         contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
         all_entries = contents.list_entries()
         entries = self._without_secrets(all_entries)
-        if link := stray_link(entries, self._sources.uses(source), self._sources.mounts):
+        if link := _stray_link(entries, self._sources.uses(source), self._sources.mounts):
             raise CannotSend(f"has a link that leads outside of it ({link}), and into no other mount")
         self.changes[key] = contents.changes
         contents.note_secrets({path for path, _ in all_entries} - {path for path, _ in entries})
@@ -155,3 +157,29 @@ class Packer:
 
 def _archive_part_names(name: str, count: int) -> list[str]:
     return [object_name(f"{name}.tgz.{number}of{count}") for number in range(1, count + 1)]
+
+
+def _stray_link(
+    entries: Sequence[Entry], uses: Iterable[tuple[str, Mount]], mounts: Mapping[str, Sequence[Mount]]
+) -> str:
+    """Describes the first link that leads out of the folder, and into no mount of a service; else "".
+
+    Links are sent as they are: only containers follow them.
+    `uses` are the folder's mounts, and `mounts` those of all services. Raises OSError.
+    """
+    source = entries[0][0]
+    places = [(mount.get("target", ""), mounts[service]) for service, mount in uses]
+    for link in (path for path, file_status in entries[1:] if stat.S_ISLNK(file_status.st_mode)):
+        name, target = link.relative_to(source), link.readlink()
+        leaves = target.is_absolute() or posixpath.normpath(name.parent / target).split("/")[0] == ".."
+        if leaves and not any(
+            _is_mounted(Path(root, name.parent, target), root_mounts) for root, root_mounts in places
+        ):
+            return f"{name} -> {target}"
+    return ""
+
+
+def _is_mounted(path: Path, mounts: Sequence[Mount]) -> bool:
+    """Whether one of the mounts has this path of a container."""
+    plain = PurePosixPath(os.path.normpath(path))
+    return any(plain.is_relative_to(mount.get("target", "")) for mount in mounts)

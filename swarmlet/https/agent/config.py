@@ -6,17 +6,23 @@ The options of routes and trusted proxies are translated in `options`.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from operator import itemgetter
 from typing import Any, Final
 
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import NameOID
+
 from swarmlet.api import pb
-from swarmlet.https.agent.default_certificate import default_certificate
 from swarmlet.https.agent.options import (
     PRIORITY_STEP,
     REFUSE,
@@ -55,6 +61,8 @@ _TRANSPORT: Final = {
 
 Json = dict[str, Any]
 Tasks = list[tuple[pb.TaskEndpoint, str]]
+# No client trusts the certificate, so its dates do not matter. The end means "no expiry" (RFC 5280, 4.1.2.5).
+_NOT_BEFORE, _NOT_AFTER = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 
 @dataclass(frozen=True)
@@ -291,3 +299,27 @@ def _dump(value: object) -> bytes:
     text = re.sub("[\x7f-\uffff]", lambda match: f"\\u{ord(match[0]):04x}", text)
     # Traefik runs the file as a Go template. In JSON, two opening braces can only be part of a string.
     return text.replace("{{", r"\u007b\u007b").encode()
+
+
+@functools.cache
+def default_certificate() -> pb.KeyPair:
+    """Generates the self-signed certificate and key that are used for host names without their own.
+
+    Otherwise Traefik generates an RSA key at every change of its configuration, which tasks would wait for.
+    """
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Swarmlet has no certificate for this name")])
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(name)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(_NOT_BEFORE)
+        .not_valid_after(_NOT_AFTER)
+    )
+    pem = serialization.Encoding.PEM
+    return pb.KeyPair(
+        chain_pem=builder.sign(key, hashes.SHA256()).public_bytes(pem).decode(),
+        key_pem=key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+    )

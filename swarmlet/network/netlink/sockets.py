@@ -9,7 +9,9 @@ import socket
 import struct
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache, lru_cache
+from pathlib import Path
 from typing import NamedTuple
 
 from pyroute2.netlink import NETLINK_SOCK_DIAG, nlmsg
@@ -22,7 +24,6 @@ from pyroute2.netlink.diag import (
     SS_SYN_SENT,
 )
 
-from swarmlet.network.netlink.pingpong import SETTLE_SECONDS, inodes_outside_pingpong_mode
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, attributes, encode
 from swarmlet.util.kernel_files import read_kernel_file
 
@@ -44,6 +45,15 @@ _COUNTERS = "/proc/thread-self/net/snmp"
 _NO_SOCKETS = re.compile(rb"TCP6?: inuse 0\b")
 _MAPPED = bytes(10) + b"\xff\xff"
 """How an IPv4 address begins in a socket of IPv6."""
+SETTLE_SECONDS = 0.08
+"""How soon the mode shows an unanswered request: ACKs are delayed by 40 ms, and timers run late."""
+_TABLES = Path("/proc/thread-self/net")
+_INODE_COLUMN = 9
+_ACK_COLUMN = 14
+"""Its lowest bit is the mode. Sockets that are half open or closed have no such column."""
+_TRIALS = 3
+"""A trial also fails if the thread is preempted in it."""
+_TRIAL_TIMEOUT_SECONDS = 0.2
 
 
 class Ends(NamedTuple):
@@ -132,7 +142,7 @@ def server_connections() -> list[ServerConnection]:
     """Returns the connections of the namespace's servers, accepted or still queued. Raises OSError."""
     entries = _dump(extensions=1 << (_INET_DIAG_INFO - 1))
     listening = {entry[4:6] for entry in entries if entry[1] == SS_LISTEN}
-    outside_pingpong_mode = cache(inodes_outside_pingpong_mode)
+    outside_pingpong_mode = cache(_inodes_outside_pingpong_mode)
     connections = []
     for entry in entries:
         if entry[1] != SS_ESTABLISHED or entry[4:6] not in listening:
@@ -198,3 +208,38 @@ def _ends(entry: bytes) -> Ends:
     elif peer.startswith(_MAPPED):
         local_address, peer = local_address[-4:], peer[-4:]
     return Ends(local_address, int.from_bytes(entry[4:6]), peer, int.from_bytes(entry[6:8]))
+
+
+def _inodes_outside_pingpong_mode() -> set[int]:
+    """Returns the inodes of TCP sockets outside pingpong mode; none if the mode is unreliable here.
+
+    A socket enters that mode when it sends data soon after it has received some. It then delays its ACKs, to
+    send them with the next response, and leaves the mode when an ACK's timer expires because no response has
+    come. So the mode tells which end has sent last when both did so within one tick. Netlink lacks it.
+    """
+    if not any(_is_entered_by_one_response() for _ in range(_TRIALS)):
+        return set()
+    lines = []
+    for name in ("tcp", "tcp6"):
+        # A kernel without IPv6 has no second table.
+        with suppress(FileNotFoundError):
+            lines += (_TABLES / name).read_text().splitlines()[1:]
+    rows = (row for row in map(str.split, lines) if len(row) > _ACK_COLUMN)
+    return {int(row[_INODE_COLUMN]) for row in rows if not int(row[_ACK_COLUMN]) & 1}
+
+
+def _is_entered_by_one_response() -> bool:
+    """Whether one response puts a TCP socket into pingpong mode here.
+
+    Tests a socket that is connected to itself, so that nothing listens in a task's namespace.
+    Some kernels of the 5.x series need three responses, and `net.ipv4.tcp_pingpong_thresh` can ask for more.
+    """
+    with suppress(OSError), socket.socket() as trial:
+        trial.settimeout(_TRIAL_TIMEOUT_SECONDS)
+        trial.bind(("127.0.0.1", 0))
+        trial.connect(trial.getsockname())
+        for _ in range(2):
+            trial.send(b"x")
+            trial.recv(1)
+        return not trial.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK)
+    return False

@@ -2,7 +2,7 @@
 
 A TCP port answers if it accepts a connection, which is closed at once. Nothing is sent to a UDP
 or SCTP port: a program would take any datagram for a request, and some crash on an empty one. The agent reads
-its tasks' socket tables instead (`agent.ports.udp`).
+its tasks' socket tables instead (`agent.diagnostics`).
 """
 
 from __future__ import annotations

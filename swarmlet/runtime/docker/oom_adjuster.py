@@ -1,4 +1,9 @@
-"""Keeps the OOM score adjustments of running containers at what `runtime.oom_score` decides.
+"""Decides which container the kernel kills first when its node runs out of memory.
+
+The kernel kills the process with the highest score: its share of the memory in thousandths, plus its
+adjustment. A positive adjustment also ranks a task before the host's own programs, so each task gets only as
+much as it takes to rank it before the largest protected process of its node. No adjustment is negative. That
+would need a privilege that some engines lack, and would sacrifice the host's programs to a task.
 
 Containers are created without an adjustment, because the daemon may not go below the one that the engine has
 set. The kernel uses the last written values, also while the daemon is starved or stopped.
@@ -7,16 +12,23 @@ set. The kernel uses the last written values, also while the daemon is starved o
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
 from swarmlet.api import pb
+from swarmlet.rules.routes.router import is_router
 from swarmlet.runtime import kernel_memory
-from swarmlet.runtime.oom_score import oom_score_adj, protection_bytes
+from swarmlet.store.tables import data_of
+
+ADJUSTMENT_MAX: Final = 900
+"""Leaves higher values to users."""
+_STEP: Final = 10
+"""Keeps small changes of size from being written to every process."""
 
 _log = structlog.get_logger(__name__)
 
@@ -88,3 +100,26 @@ def _set_adjustment(entry: _Entry, adjustment: int) -> None:
     except OSError as error:
         # Expected for a container that version 0.8 has created with a higher value.
         _log.debug("cannot set an OOM score adjustment", container=entry.container_id, error=str(error))
+
+
+def protection_bytes(task: pb.Task, *, image_has_volumes: bool) -> float:
+    """Returns up to which size the task's processes are protected: any size if the task has data."""
+    if is_router(task) or ((image_has_volumes or _mounts_data(task)) and not task.one_off):
+        return math.inf
+    return task.spec.resources.reservations.memory_bytes
+
+
+def oom_score_adj(protection: float, largest_protected_bytes: float, total_bytes: int) -> int:
+    """Returns the adjustment of a task with this protection, on a node with this much memory and swap.
+
+    Subtracting the protection makes the kernel compare what tasks use beyond their reservations.
+    """
+    share = max(0, largest_protected_bytes - protection) / total_bytes
+    return min(ADJUSTMENT_MAX, _STEP * round(1000 * share / _STEP))
+
+
+def _mounts_data(task: pb.Task) -> bool:
+    """Whether the task may write to a volume, a project's folder or a data directory of the host."""
+    mounts = task.spec.container_spec.mounts
+    writes_volume = any(mount.type == pb.MOUNT_TYPE_VOLUME and not mount.read_only for mount in mounts)
+    return writes_volume or bool(data_of(task))

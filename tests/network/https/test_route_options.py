@@ -13,7 +13,7 @@ from typing import NamedTuple
 import grpc
 import pytest
 
-from swarmlet.https.agent.default_certificate import default_certificate
+from swarmlet.https.agent.config import default_certificate
 from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests import debians, host_files

@@ -13,6 +13,7 @@ import stat
 import tarfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
+from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
@@ -24,12 +25,13 @@ from swarmlet.rules.data.volumes import local_mounts
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.info import Confinement
-from swarmlet.runtime.docker.users import user_ids
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.volume_files import has_entries
 
 _HEADER_BYTES = 16 << 10
 _IMAGE_FOLDERS_MAX = 1000
+_CHUNK_BYTES = 64 << 10
+_CHUNKS_MAX = 64
 
 
 class InnerMount(NamedTuple):
@@ -178,3 +180,27 @@ def _directory_header(api: APIClient, container_id: str, path: str) -> tarfile.T
         member = archive.next()
         return member if member is not None and member.isdir() else None
     return None
+
+
+async def user_ids(engine: Engine, container: Mapping[str, Any]) -> tuple[int, int] | None:
+    """The uid and gid in the container; None for root, and for an unknown name. Raises EngineUnavailable."""
+    user, _, group = (container["Config"].get("User") or "0").partition(":")
+    uid, gid = (user, "0") if user.isdecimal() else ("0", "0")
+    if user != "0" and not (user.isdecimal() and group.isdecimal()):
+        with suppress(EngineRefused, tarfile.TarError):
+            accounts = (
+                line.split(":") for line in await engine.call_on_container(_read_accounts, container["Id"])
+            )
+            uid, gid = next(((a[2], a[3]) for a in accounts if a[3:] and user in (a[0], a[2])), (uid, gid))
+    gid = group if group.isdecimal() else gid
+    return (int(uid), int(gid)) if uid.isdecimal() and gid.isdecimal() and int(uid) else None
+
+
+def _read_accounts(api: APIClient, container_id: str) -> list[str]:
+    """Returns the lines of the container's /etc/passwd."""
+    with closing(api.get_archive(container_id, "/etc/passwd", _CHUNK_BYTES)[0]) as chunks:
+        data = b"".join(islice(chunks, _CHUNKS_MAX))
+    with tarfile.open(fileobj=io.BytesIO(data), mode="r:") as archive:
+        member = archive.next()
+        file = archive.extractfile(member) if member is not None and member.isreg() else None
+        return file.read().decode(errors="replace").splitlines() if file else []
