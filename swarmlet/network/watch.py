@@ -30,7 +30,7 @@ from swarmlet.network.netlink import ipset, ipvs, namespaces
 from swarmlet.network.netlink.raw import HEADER, query
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest
 from swarmlet.network.threads import in_thread
-from swarmlet.util.kernel_files import read_kernel_file, renumber_high
+from swarmlet.util.kernel_files import read_kernel_file, read_sysctl, renumber_high
 
 FULL_CHECK_SECONDS = 1800.0
 """Every namespace counts as changed once in this time, as a safety net. Each has its own moment."""
@@ -87,6 +87,8 @@ class NamespaceWatch:
         self._get_timeouts: NetlinkRequest | None = None
         self._inode = 0
         self._digest: int | None = None
+        self._ipvs_hashes = (0, 0)
+        """Of the last listing, with and without its counts of connections."""
         self._is_invalid = False
         self._is_closed = False
 
@@ -160,7 +162,7 @@ class NamespaceWatch:
         yield self._scope.extra()
         for setting in self._settings:
             with suppress(FileNotFoundError):
-                yield read_kernel_file(setting)
+                yield read_sysctl(setting)
         if self._scope.has_rules:
             yield query(self._socket(NETLINK_NETFILTER), GET_GENERATION)[:_GENERATION_END]
             yield legacy_tables()
@@ -168,7 +170,15 @@ class NamespaceWatch:
             yield query(self._socket(NETLINK_NETFILTER), self._list_set)
         if self._get_timeouts is not None:
             yield query(self._socket(NETLINK_GENERIC), self._get_timeouts)
-            yield _CONNECTION_COUNTS.sub(b"\n", read_kernel_file(ipvs.LISTING))
+            yield self._ipvs_digest()
+
+    def _ipvs_digest(self) -> int:
+        """Returns a hash of IPVS's services and backends, without their counts of connections."""
+        listing = read_kernel_file(ipvs.LISTING)
+        # Removing the counts costs more than reading, and those of an idle container do not change.
+        if hash(listing) != self._ipvs_hashes[0]:
+            self._ipvs_hashes = hash(listing), hash(_CONNECTION_COUNTS.sub(b"\n", listing))
+        return self._ipvs_hashes[1]
 
 
 async def poll_watches(watches: Collection[NamespaceWatch]) -> set[NamespaceWatch]:

@@ -8,7 +8,8 @@ import os
 FD_SETSIZE = 1024
 """select() takes only lower descriptors."""
 _CHUNK_BYTES = 4096
-"""The kernel allocates and clears as much for each read of a sysctl."""
+_SYSCTL_BYTES_MAX = 64
+"""The kernel allocates and clears as much as a read of a sysctl asks for."""
 
 
 def renumber_high(descriptor: int) -> int:
@@ -29,5 +30,14 @@ def read_kernel_file(path: str | os.PathLike[str]) -> bytes:
         while chunk := os.read(descriptor, _CHUNK_BYTES):
             chunks.append(chunk)
         return b"".join(chunks)
+    finally:
+        os.close(descriptor)
+
+
+def read_sysctl(path: str) -> bytes:
+    """Returns the text of a sysctl that is a number, in a single read. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, _SYSCTL_BYTES_MAX)
     finally:
         os.close(descriptor)
