@@ -33,11 +33,11 @@ def describe_unplaced(status: ConvergenceStatus, excused: Set[Key]) -> str:
     if is_job(status.service.spec.mode) or len(status.slots) < status.total:
         return ""
     # A second server gets a warning, not an error: under Docker, such a command succeeds.
-    are_second_servers = all(
+    are_second_writers = all(
         awaits_node(slot) and has_cause(slot.task.status, pb.TASK_CAUSE_KIND_SECOND_SERVER)
         for slot in unsettled.values()
     )
-    if not (are_second_servers or (status.up and unsettled.keys() <= excused)):
+    if not (are_second_writers or (status.up and unsettled.keys() <= excused)):
         return ""
     return format_failures(together((slot.name, slot.trouble) for slot in unsettled.values()))
 

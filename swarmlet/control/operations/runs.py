@@ -30,7 +30,7 @@ from swarmlet.control.resources.service_admission import check_references
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
-from swarmlet.rules.data.second_server import runs_server
+from swarmlet.rules.data.database_programs import runs_server
 from swarmlet.rules.data.storage import Storage, is_on_file_server
 from swarmlet.rules.data.volumes import describe_claimed
 from swarmlet.rules.data.writers import (
@@ -43,7 +43,7 @@ from swarmlet.rules.data.writers import (
 from swarmlet.rules.services.privileges import requested_privileges
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.one_off import one_off_task, override, place
-from swarmlet.store.rival_servers import RivalServers, describe_server
+from swarmlet.store.second_writers import SecondWriters, describe_writer
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -103,10 +103,10 @@ class Runs:
         def check_again(task: pb.Task) -> None:
             # Replicas wait for the task only since it has a node. One may have been assigned before that.
             view = self._store.view
-            spec = first.service_spec if first.HasField("service_spec") else RivalServers(view).spec_of(task)
+            spec = first.service_spec if first.HasField("service_spec") else SecondWriters(view).spec_of(task)
             _check_only_server(view, first, spec, task)
             if not first.accepts_second_writer:
-                _check_no_rival(view, spec, task)
+                _check_single_writer(view, spec, task)
 
         inputs = (request.input async for request in requests)
         try:
@@ -297,16 +297,16 @@ def _check_only_server(view: Tables, request: pb.RunTaskRequest, spec: pb.Servic
         raise FailedPrecondition(refusal)
 
 
-def _check_no_rival(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> None:
-    """Raises FailedPrecondition if any other server has the data of the prepared task.
+def _check_single_writer(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> None:
+    """Raises FailedPrecondition if another writer has the data of the prepared task.
 
     Only by now is the task's node known, and that node has reported the end of the previous run.
     """
-    for mount, name, rivals in RivalServers(view).of(task):
-        for other in filter(is_occupying, rivals):
+    for mount, name, other_writers in SecondWriters(view).of(task):
+        for other in filter(is_occupying, other_writers):
             if other.node_id == task.node_id or is_on_file_server(mount, view.nodes, name):
                 raise FailedPrecondition(
-                    f"{describe_server(other)} uses {describe_claimed(name)}, and this command would start a "
+                    f"{describe_writer(other)} uses {describe_claimed(name)}, and this command would start a "
                     "second server there: stop the first one. If the programs are made to share their files, "
                     f"use {several_writers_setting(spec)}"
                 )

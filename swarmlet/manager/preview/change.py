@@ -7,7 +7,7 @@ from itertools import product
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.rules.data.second_server import image_keys
+from swarmlet.rules.data.database_programs import image_keys
 from swarmlet.rules.data.storage import Storage
 from swarmlet.store.tables import Tables
 

@@ -31,9 +31,9 @@ from swarmlet.manager.scheduler.predecessors import (
     previous_node,
     seeks_another_node,
 )
-from swarmlet.manager.scheduler.second_servers import SecondServers
 from swarmlet.manager.scheduler.spread import Ranking
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
+from swarmlet.manager.scheduler.writer_waits import WriterWaits
 from swarmlet.placement.filters import FILTERS, NODE_DOWN, VOLUME, Filter, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.placement.overlap import STAND_IN_DELAY
@@ -63,7 +63,7 @@ class Scheduler:
     def __init__(
         self, node_set: NodeSet | None = None, memory: MeasuredMemory | None = None, *, is_trial: bool = False
     ) -> None:
-        """A trial also places second servers, since a preview warns of the data on which they would meet."""
+        """A trial also places second writers, since a preview warns of the data on which they would meet."""
         self._is_trial = is_trial
         self._memory = MeasuredMemory() if memory is None else memory
         self._expects_reports = memory is not None
@@ -107,8 +107,8 @@ class Scheduler:
             waiting = [task for task in waiting if not _awaits_reports(view, task, plan, now)]
         if waiting:
             room = MemoryRoom(view, self._memory, now)
-            servers = None if self._is_trial else SecondServers(view)
-            context = _Pass(view, self._node_set, Bindings(view), room, plan, now, servers)
+            writer_waits = None if self._is_trial else WriterWaits(view)
+            context = _Pass(view, self._node_set, Bindings(view), room, plan, now, writer_waits)
             plan.gradual = _place_all(context, waiting)
         return plan
 
@@ -121,7 +121,7 @@ class _Pass:
     room: MemoryRoom
     plan: ReconcilePlan
     now: datetime
-    servers: SecondServers | None
+    writer_waits: WriterWaits | None
     placed_slots: dict[str, dict[int, str]] = field(default_factory=dict)
     """The node ids that this pass has chosen, by service id and slot. They may not be stored yet."""
 
@@ -583,12 +583,12 @@ def _reserve(context: _Pass, reservation: Reservation, binding: Binding) -> Iter
     A second server on that node's data waits instead: on another node, it would start without the data.
     """
     node_id = reservation.account.node.id
-    if context.servers is not None:
-        if wait := context.servers.wait_of(reservation.task, reservation.account.node):
+    if context.writer_waits is not None:
+        if wait := context.writer_waits.wait_of(reservation.task, reservation.account.node):
             reservation.account.release(reservation)
             yield from _set_pending_reason(context, reservation.task, (wait.message, VOLUME), wait.cause)
             return
-        context.servers.plan(reservation.task, node_id)
+        context.writer_waits.plan(reservation.task, node_id)
     context.node_set.booked.append(reservation)
     if not reservation.task.one_off:
         context.placed_slots.setdefault(reservation.task.service_id, {})[reservation.task.slot] = node_id

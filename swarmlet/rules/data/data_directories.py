@@ -14,8 +14,8 @@ from string import Template
 from typing import NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.rules.data.database_programs import runs_image_default, server_command, starts_server
 from swarmlet.rules.data.project_files import is_folder
-from swarmlet.rules.data.second_server import runs_image_default, server_command, starts_server
 from swarmlet.rules.data.storage import Storage, data_mounts
 
 POSTGRES_PATHS = ("/var/lib/postgresql", "/var/lib/postgresql/data")

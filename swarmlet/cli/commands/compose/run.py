@@ -44,10 +44,9 @@ from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.translation import Translation, check_contexts, with_builds
 from swarmlet.rules.data.project_files import archive_targets, is_folder
-from swarmlet.rules.data.second_server import starts_second_server
 from swarmlet.rules.data.storage import Storage
 from swarmlet.rules.data.volumes import is_remote
-from swarmlet.rules.data.writers import allows_writers, own_storages
+from swarmlet.rules.data.writers import allows_writers, own_storages, starts_second_writer
 from swarmlet.stack.history import needed_services, read_histories
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import ServiceChange, make_plan
@@ -323,8 +322,8 @@ def _protect_data(
         and not allows_writers(service.spec)
         and any(storage.place in places for storage in own_storages(service.spec))
     ]
-    rival = next((writer for writer in writers if starts_second_server(request, spec, writer)), None)
-    if rival is None or is_allowed:
+    first_writer = next((writer for writer in writers if starts_second_writer(request, spec, writer)), None)
+    if first_writer is None or is_allowed:
         # The leader looks for one-off servers, and for those of other projects.
         request.accepts_second_writer = is_allowed or allows_writers(spec) or level < RIVAL_RUNS_LEVEL
         if not request.spec.command and not request.entrypoint:
@@ -338,4 +337,5 @@ def _protect_data(
         mount.read_only |= is_remote(mount) and Storage.of(mount) in data
     hint = f'use "swarmlet compose exec", stop the service, or allow two writers with {ALLOW_FLAG}'
     data_text = ", ".join(map(str, data))
-    warn([f"Read-only, as this would be a second server beside {rival.name}: {data_text}. To write, {hint}"])
+    cause = f"this would be a second server beside {first_writer.name}"
+    warn([f"Read-only, as {cause}: {data_text}. To write, {hint}"])

@@ -16,7 +16,7 @@ from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.node_set import host_ports
 from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
 from swarmlet.rules.data.data_directories import data_directory, database_mounts
-from swarmlet.rules.data.second_server import runs_server, starts_server
+from swarmlet.rules.data.database_programs import runs_server, starts_server
 from swarmlet.rules.data.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.data.volumes import written_volumes
 from swarmlet.rules.data.writers import (

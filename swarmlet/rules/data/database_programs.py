@@ -1,8 +1,4 @@
-"""Whether a one-off command would start a second server on the data of a service that runs. Pure.
-
-Two database servers on one directory destroy it, and their lock files do not reach across containers. Other
-commands, such as a program's own tools, are made to run beside it.
-"""
+"""Recognizes the servers of databases by their commands and images. Pure."""
 
 from __future__ import annotations
 
@@ -29,28 +25,6 @@ _INFORMATION_FLAGS = frozenset(("--help", "-?", "--version", "-V", "--print-defa
 _WRAPPERS = re.compile(r"(ba|da|a)?sh|exec|env|nohup|nice|sudo|tini|dumb-init|.*entrypoint.*|-.*|\w+=.*")
 _USER_SWITCHES = ("gosu", "su-exec", "su", "runuser", "setuidgid", "-u")
 """The word after one of these is a user name, which often equals the name of the server's program."""
-
-
-def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, running: pb.ServiceSpec) -> bool:
-    """Whether the request, in a task of `spec`, starts a database server, or `running`'s program."""
-    service_container = spec.task_template.container_spec
-    other = running.task_template.container_spec
-    has_command = bool(request.spec.command or request.entrypoint)
-    entrypoint = list(request.entrypoint or service_container.command)
-    args = list(request.spec.command if has_command else service_container.args)
-    if starts_server([*entrypoint, *args]):
-        return True
-    is_same_program = (
-        spec.name == running.name or image_keys(service_container.image)[0] == image_keys(other.image)[0]
-    )
-    if not is_same_program or (request.entrypoint and entrypoint != list(other.command)):
-        return False
-    if spec.name == running.name and not has_command:
-        return True
-    if entrypoint != list(other.command) and spec.name != running.name:
-        return False
-    # The entrypoints of official images start the server if they get no arguments, or a flag comes first.
-    return not args or args[0].startswith("-") or (bool(other.args) and args[: len(other.args)] == other.args)
 
 
 def starts_server(words: Sequence[str]) -> bool:

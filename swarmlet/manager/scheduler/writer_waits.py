@@ -1,8 +1,8 @@
-"""Lets a task wait while a server of another service or of `service run` has its data.
+"""Lets a task wait while it would be a second writer, beside another service or a `service run`.
 
 A service has the data while one of its tasks is on the data's node. Between two of its tasks, as in a restart
 or a move of the volume, the service that ran last keeps the data, and failing that the older one.
-`store.rival_servers` finds the other servers. A one-off task never waits, since control refuses it instead.
+`store.second_writers` finds the other writers. A one-off task never waits, since control refuses it instead.
 No task is ever stopped.
 """
 
@@ -17,7 +17,7 @@ from swarmlet.rules.data.storage import is_on_file_server
 from swarmlet.rules.data.volumes import describe_claimed, has_mounts
 from swarmlet.rules.data.writers import several_writers_setting
 from swarmlet.rules.nodes.constraints import node_matches
-from swarmlet.store.rival_servers import RivalServers, describe_server
+from swarmlet.store.second_writers import SecondWriters, describe_writer
 from swarmlet.store.tables import Tables
 
 
@@ -27,13 +27,13 @@ class Wait:
     cause: pb.TaskCause | None = None
 
 
-class SecondServers:
-    """Made for one pass of the scheduler. Only that assigns tasks, so what it caches misses no server."""
+class WriterWaits:
+    """Made for one pass of the scheduler. Only that assigns tasks, so what it caches misses no writer."""
 
     def __init__(self, view: Tables) -> None:
         self._view = view
         self._planned: dict[str, str] = {}
-        self._rivals = RivalServers(view)
+        self._writers = SecondWriters(view)
 
     def plan(self, task: pb.Task, node_id: str) -> None:
         """Records that this pass assigns the task to the node."""
@@ -43,12 +43,12 @@ class SecondServers:
         """Returns why the task cannot start on the node yet; None if it can."""
         if task.one_off or not has_mounts(task):
             return None
-        for mount, name, rivals in self._rivals.of(task):
+        for mount, name, other_writers in self._writers.of(task):
             node_id = "" if is_on_file_server(mount, self._view.nodes, name) else node.id
-            if holders := [other for other in rivals if self._holds(other, node_id, task)]:
+            if holders := [other for other in other_writers if self._holds(other, node_id, task)]:
                 holder = max(holders, key=is_desired)
                 return self._wait(task, holder, name, is_lasting=is_desired(holder) and not holder.one_off)
-            waiting = {other.service_id: other for other in rivals if self._may_come(other, node_id)}
+            waiting = {other.service_id: other for other in other_writers if self._may_come(other, node_id)}
             first = max((task, *waiting.values()), key=lambda other: self._precedence(other, name, node_id))
             if first is not task:
                 return self._wait(task, first, name, is_lasting=False)
@@ -84,7 +84,7 @@ class SecondServers:
     def _precedence(self, task: pb.Task, name: str, node_id: str) -> tuple[float, float, int, str]:
         """Ranks the task's service by its last use of the data on the node, then on any, then by its age."""
         here = anywhere = 0.0
-        for tasks in self._rivals.users_of(name):
+        for tasks in self._writers.users_of(name):
             for other in tasks if tasks[0].service_id == task.service_id and not tasks[0].one_off else ():
                 used_at = math.inf if is_occupying(other) else other.running_since.ToNanoseconds()
                 anywhere = max(anywhere, used_at)
@@ -96,15 +96,15 @@ class SecondServers:
         """Describes the wait for `holder`. One that `is_lasting` ends only when a user acts."""
         other = holder.service_name
         message = (
-            f"waits for {describe_server(holder)} to stop using {describe_claimed(name)}: "
+            f"waits for {describe_writer(holder)} to stop using {describe_claimed(name)}: "
             "two servers on the same files destroy them"
         )
-        setting = several_writers_setting(self._rivals.spec_of(task))
+        setting = several_writers_setting(self._writers.spec_of(task))
         sharing = f"If the programs are made to share their files, use {setting}"
         if holder.one_off:
             message += f". It ends with the command that has started it. {sharing}"
         elif is_desired_up(holder):
-            can_scale = self._rivals.spec_of(holder).mode.HasField("replicated")
+            can_scale = self._writers.spec_of(holder).mode.HasField("replicated")
             command = f"scale {other}=0" if can_scale else f"rm {other}"
             message += (
                 f". Give {task.service_name} other data, or remove it. If it is meant to replace {other}, "

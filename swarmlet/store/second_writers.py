@@ -1,7 +1,7 @@
-"""Finds the tasks beside which a task would be a second server on the same files.
+"""Finds the tasks beside which a task would be a second writer of the same files.
 
 The scheduler lets a replica wait for them, and control refuses a `service run`.
-`rules.data.exclusive_servers` says which programs exclude each other.
+`rules.data.writers` says which programs exclude each other.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.rules.data.exclusive_servers import Program
+from swarmlet.rules.data.writers import Program
 from swarmlet.store.tables import Tables
 
 _ProgramKey = tuple[str, int, str]
 """A service's id, a version of its spec, and the id of a one-off task, which has a command of its own."""
 
 
-class RivalServers:
+class SecondWriters:
     """Caches what it reads, so it is made for one request or one pass of the scheduler."""
 
     def __init__(self, view: Tables) -> None:
@@ -25,18 +25,18 @@ class RivalServers:
         self._users: dict[str, list[list[pb.Task]]] = {}
 
     def of(self, task: pb.Task) -> Iterator[tuple[pb.Mount, str, list[pb.Task]]]:
-        """Yields each mount with rivals, its data's name, and those tasks, on any node and in any state."""
+        """Yields each mount with other writers, its data's name, and those tasks, in any state."""
         program = self._program(task)
         for mount, name, directory in program.directories(task):
-            rivals = [
+            other_writers = [
                 other
                 for tasks in self.users_of(name)
                 if self._excludes(task, tasks[0], name)
                 for other in tasks
                 if self._program(other).opens(other, program, directory)
             ]
-            if rivals:
-                yield mount, name, rivals
+            if other_writers:
+                yield mount, name, other_writers
 
     def users_of(self, name: str) -> list[list[pb.Task]]:
         """Returns the tasks, also ended ones, that mount the volume or path, grouped by their program."""
@@ -73,7 +73,7 @@ class RivalServers:
         return self._programs[key]
 
 
-def describe_server(task: pb.Task) -> str:
+def describe_writer(task: pb.Task) -> str:
     """Names what a user has to stop to end the task."""
     return f"the one-off task {task.name}" if task.one_off else f"service {task.service_name}"
 

@@ -5,7 +5,8 @@ import shlex
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.data.second_server import starts_second_server, starts_server
+from swarmlet.rules.data.database_programs import starts_server
+from swarmlet.rules.data.writers import starts_second_writer
 
 
 def a_spec(name, image, args=""):
@@ -37,7 +38,7 @@ def a_request(line):
 def test_the_command_line_decides_whether_a_one_off_task_is_a_second_server(line, is_server):
     spec = a_spec("app", "app:1", "app web")
 
-    assert starts_second_server(a_request(line), spec, spec) == is_server
+    assert starts_second_writer(a_request(line), spec, spec) == is_server
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ def test_the_command_line_decides_whether_a_one_off_task_is_a_second_server(line
     [("db:2@sha256:1", "", True), ("db:1", "dump", False), ("backup:1", "", False), ("x", "mongod", True)],
 )
 def test_image_and_arguments_decide_whether_another_service_is_a_second_server(image, args, is_server):
-    assert starts_second_server(a_request(""), a_spec("tool", image, args), a_spec("db", "db:1")) == is_server
+    assert starts_second_writer(a_request(""), a_spec("tool", image, args), a_spec("db", "db:1")) == is_server
 
 
 @pytest.mark.parametrize(
