@@ -30,7 +30,7 @@ from swarmlet.network.netlink import ipset, ipvs, namespaces
 from swarmlet.network.netlink.raw import HEADER, query
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest
 from swarmlet.network.threads import in_thread
-from swarmlet.util.kernel_files import read_kernel_file, read_sysctl, renumber_high
+from swarmlet.util.kernel_files import read_once, renumber_high
 
 FULL_CHECK_SECONDS = 1800.0
 """Every namespace counts as changed once in this time, as a safety net. Each has its own moment."""
@@ -52,6 +52,9 @@ _GENERATION_END = 28
 """The rest of the reply names the thread that has asked."""
 _EVENTS_MAX = 1000
 """More than a socket's buffer holds. A container that keeps causing events must not hold up the others."""
+_SYSCTL_BYTES_MAX = 64
+"""The kernel allocates and clears as much as a read of a sysctl asks for."""
+_PAGE_BYTES = 4096
 _CONNECTION_COUNTS = re.compile(rb" \d+ +\d+ *\n")
 
 
@@ -88,7 +91,7 @@ class NamespaceWatch:
         self._inode = 0
         self._digest: int | None = None
         self._ipvs_hashes = (0, 0)
-        """Of the last listing, with and without its counts of connections."""
+        """Of what IPVS last showed, with and without its counters."""
         self._is_invalid = False
         self._is_closed = False
 
@@ -162,7 +165,7 @@ class NamespaceWatch:
         yield self._scope.extra()
         for setting in self._settings:
             with suppress(FileNotFoundError):
-                yield read_sysctl(setting)
+                yield read_once(setting, _SYSCTL_BYTES_MAX)
         if self._scope.has_rules:
             yield query(self._socket(NETLINK_NETFILTER), GET_GENERATION)[:_GENERATION_END]
             yield legacy_tables()
@@ -173,11 +176,17 @@ class NamespaceWatch:
             yield self._ipvs_digest()
 
     def _ipvs_digest(self) -> int:
-        """Returns a hash of IPVS's services and backends, without their counts of connections."""
-        listing = read_kernel_file(ipvs.LISTING)
-        # Removing the counts costs more than reading, and those of an idle container do not change.
-        if hash(listing) != self._ipvs_hashes[0]:
-            self._ipvs_hashes = hash(listing), hash(_CONNECTION_COUNTS.sub(b"\n", listing))
+        """Returns a hash of IPVS's services and backends, without their counters.
+
+        Beyond the listing's first page, which has about 30 services, only the number of backends is seen.
+        """
+        listing = read_once(ipvs.LISTING, _PAGE_BYTES)
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            table = ipvs.service_table(sock)
+        # Removing the counters costs more than reading, and those of an idle container do not change.
+        if (raw_hash := hash((listing, table))) != self._ipvs_hashes[0]:
+            settings = _CONNECTION_COUNTS.sub(b"\n", listing), ipvs.service_entries(table)
+            self._ipvs_hashes = raw_hash, hash(settings)
         return self._ipvs_hashes[1]
 
 

@@ -8,8 +8,6 @@ import os
 FD_SETSIZE = 1024
 """select() takes only lower descriptors."""
 _CHUNK_BYTES = 4096
-_SYSCTL_BYTES_MAX = 64
-"""The kernel allocates and clears as much as a read of a sysctl asks for."""
 
 
 def renumber_high(descriptor: int) -> int:
@@ -34,10 +32,10 @@ def read_kernel_file(path: str | os.PathLike[str]) -> bytes:
         os.close(descriptor)
 
 
-def read_sysctl(path: str) -> bytes:
-    """Returns the text of a sysctl that is a number, in a single read. Raises OSError."""
+def read_once(path: str | os.PathLike[str], size: int) -> bytes:
+    """Returns what a single read of `size` bytes gives. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        return os.read(descriptor, _SYSCTL_BYTES_MAX)
+        return os.read(descriptor, size)
     finally:
         os.close(descriptor)

@@ -114,6 +114,23 @@ class TestIpvs(BalancerConformance):
 
         assert listed(bench) == {}
 
+    async def test_many_services_are_all_seen_beside_those_of_other_containers(self, bench: Bench) -> None:
+        desired = [bench.service("one", "two", vip=f"10.99.0.{host}") for host in range(100, 220)]
+        for name in ("one", "two"):
+            bench.segment.hosts[name].run(lambda: tell(*map(ipvs_netlink.add_service, range(1, 600))))
+
+        bench.sync(*desired)
+
+        assert len(listed(bench)) == len(desired)
+        assert bench.sync(*desired, verify=True) == 0
+        with closing(NamespaceWatch(bench.caller.namespace.path, IPVS_SCOPE)) as watch:
+            for service in desired[::20]:
+                async with noticed([watch]):
+                    bench.caller.run(lambda mark=service.key: tell(ipvs_netlink.delete_backend(mark, TWO)))
+        assert bench.sync(*desired, verify=True) == 6
+        for name in ("one", "two"):
+            bench.segment.hosts[name].run(lambda: tell(*map(ipvs_netlink.delete_service, range(1, 600))))
+
     def test_services_and_rules_of_others_stay(self, bench: Bench) -> None:
         bench.caller.run(lambda: tell(ipvs_netlink.add_service(7), ipvs_netlink.add_backend(7, ONE, 1)))
         bench.caller.run(lambda: iptables("-A", "OUTPUT", "-d", "192.0.2.1", "-j", "DROP"))

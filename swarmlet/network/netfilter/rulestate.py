@@ -7,9 +7,7 @@ compared. Works in the namespace of the calling thread.
 
 from __future__ import annotations
 
-import ctypes
 import errno
-import os
 import socket
 import struct
 from contextlib import suppress
@@ -21,6 +19,7 @@ from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nfgen_msg
 from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETCHAIN
 
 from swarmlet.network.netfilter.libnftables import generation
+from swarmlet.network.netlink.raw import getsockopt
 from swarmlet.network.netlink.rtnetlink import RouteSocket, encode
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.util.kernel_files import read_kernel_file
@@ -34,8 +33,6 @@ _NEXT_AT, _COUNTERS_AT, _COUNTERS_END = 90, 92, 112
 _GET_CHAINS = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN
 _TRIES = 10
 """If a table is written between the request for its size and that for its rules, both are repeated."""
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class RuleState(NamedTuple):
@@ -91,22 +88,12 @@ def _rules(descriptor: int, table: bytes) -> bytes:
 def _entries(descriptor: int, table: bytes) -> bytes:
     """Reads a legacy table's raw entries, and retries if the table changes meanwhile."""
     for _ in range(_TRIES):
-        info = _getsockopt(descriptor, _GET_INFO, table.ljust(_INFO_BYTES, b"\0"))
+        info = getsockopt(descriptor, _GET_INFO, table.ljust(_INFO_BYTES, b"\0"))
         (size,) = struct.unpack_from("I", info, _SIZE_AT)
         requested = struct.pack("32sI", table, size).ljust(_ENTRIES_AT + size, b"\0")
         with suppress(BlockingIOError):
-            return _getsockopt(descriptor, _GET_ENTRIES, requested)[_ENTRIES_AT:]
+            return getsockopt(descriptor, _GET_ENTRIES, requested)[_ENTRIES_AT:]
     raise OSError(errno.EAGAIN, f"the table {table.decode()} kept changing while it was read")
-
-
-def _getsockopt(descriptor: int, option: int, requested: bytes) -> bytes:
-    """Calls getsockopt through libc: Python's cannot pass data to the kernel, which these options need."""
-    buffer = ctypes.create_string_buffer(requested, len(requested))
-    length = ctypes.c_uint(len(requested))
-    if _libc.getsockopt(descriptor, socket.IPPROTO_IP, option, buffer, ctypes.byref(length)) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    return buffer.raw
 
 
 def _is_in_nftables(name: bytes) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -21,6 +22,7 @@ from pyroute2.netlink import CTRL_CMD_GETFAMILY, GENL_ID_CTRL, NETLINK_GENERIC, 
 from pyroute2.netlink.generic import ipvs
 
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.netlink.raw import getsockopt
 from swarmlet.network.netlink.rtnetlink import (
     NetlinkRequest,
     RouteSocket,
@@ -38,6 +40,7 @@ SCHEDULER = "rr"
 MASQUERADE = "Masq"
 
 LISTING = Path("/proc/thread-self/net/ip_vs")
+"""Only its first page is reliable: the next read skips as many services as other namespaces have."""
 _IDLE_TCP = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established")
 _SETTINGS_DIRECTORY = Path("/proc/sys/net/ipv4/vs")
 _KERNEL_VERSION = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
@@ -62,9 +65,17 @@ _SERVICE = 1
 _PROTOCOL, _PORT, _MARK, _COUNTERS = 2, 4, 5, 12
 _COUNTED = (1, 2, 4, 3, 5)
 """The counters' numbers, in the order of `Traffic`."""
+# The socket options of linux/ip_vs.h and their structures. Unused fields are padding, and "0Q" aligns.
+_GET_INFO, _GET_SERVICES, _GET_BACKENDS = 1153, 1154, 1156
+_STATISTICS = f"0Q{struct.calcsize('3I2Q5I0Q')}x"
+_INFO = struct.Struct("3I")
+_SERVICES_HEADER = struct.Struct("I0Q")
+_SERVICE_ENTRY = struct.Struct(f"H2x4s2sI16s12xI{_STATISTICS}")
+_BACKENDS_HEADER = struct.Struct("H2x4s2sII0Q")
+_BACKEND_ENTRY = struct.Struct(f"4s2sIi20x{_STATISTICS}")
+_METHODS = {_MASQUERADING: MASQUERADE, 1: "Local", 2: "Tunnel", 3: "Route"}
 
-_PROTOCOLS = {"TCP": socket.IPPROTO_TCP, "UDP": socket.IPPROTO_UDP, "SCTP": socket.IPPROTO_SCTP}
-_PROTOCOL_WORDS = {int(number): name.lower() for name, number in _PROTOCOLS.items()}
+_PROTOCOL_WORDS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp", socket.IPPROTO_SCTP: "sctp"}
 
 Backend = tuple[IPv4Address, int]
 
@@ -130,30 +141,36 @@ def delete_backend(service: Service, backend: Backend) -> Command:
 def services() -> dict[Service, KernelService]:
     """All IPv4 services of the calling thread's namespace. Raises BalancerFailed.
 
-    Reads the kernel's listing: pyroute2 takes 8 s for 500 services of 10 backends instead of 0.1 s. They are
-    read at every check of a container, and its changes wait meanwhile.
+    Reads them through socket options. pyroute2 takes 8 s for 500 services of 10 backends, and a container's
+    changes wait meanwhile. `LISTING` is complete only if it fits in one page.
     """
+    kernel_services: dict[Service, KernelService] = {}
     try:
-        lines = LISTING.read_text().splitlines()
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            for protocol, address, port, mark, scheduler, count in service_entries(service_table(sock)):
+                request = _BACKENDS_HEADER.pack(protocol, address, port, mark, count)
+                table = getsockopt(sock.fileno(), _GET_BACKENDS, request + bytes(count * _BACKEND_ENTRY.size))
+                backends = {
+                    (IPv4Address(host), int.from_bytes(host_port)): (_METHODS.get(flags & 7, ""), weight)
+                    for host, host_port, flags, weight in _BACKEND_ENTRY.iter_unpack(table[len(request) :])
+                }
+                service = mark or PortService(protocol, IPv4Address(address), int.from_bytes(port))
+                kernel_services[service] = KernelService(scheduler.partition(b"\0")[0].decode(), backends)
     except OSError as error:
         raise BalancerFailed(f"IPVS cannot be read: {error}") from error
-    kernel_services: dict[Service, KernelService] = {}
-    current: KernelService | None = None
-    for line in lines[3:]:
-        words = line.split()
-        if words[0] == "FWM":
-            current = kernel_services[int(words[1], 16)] = KernelService(words[2])
-        elif words[0] in _PROTOCOLS and not words[1].startswith("["):
-            address, _, port = words[1].partition(":")
-            key = PortService(_PROTOCOLS[words[0]], IPv4Address(int(address, 16)), int(port, 16))
-            current = kernel_services[key] = KernelService(words[2])
-        elif words[0] != "->":
-            current = None
-        elif current is not None:
-            address, _, port = words[1].partition(":")
-            backend = (IPv4Address(int(address, 16)), int(port, 16))
-            current.backends[backend] = (words[2], int(words[3]))
     return kernel_services
+
+
+def service_table(sock: socket.socket) -> bytes:
+    """Returns the undecoded IPv4 services of the socket's namespace, with their counters. Raises OSError."""
+    *_, count = _INFO.unpack(sock.getsockopt(socket.IPPROTO_IP, _GET_INFO, _INFO.size))
+    request = _SERVICES_HEADER.pack(count) + bytes(count * _SERVICE_ENTRY.size)
+    return getsockopt(sock.fileno(), _GET_SERVICES, request)[_SERVICES_HEADER.size :]
+
+
+def service_entries(table: bytes) -> tuple[tuple[int, bytes, bytes, int, bytes, int], ...]:
+    """Returns the protocol, address, port, mark, scheduler and number of backends of each service."""
+    return tuple(_SERVICE_ENTRY.iter_unpack(table))
 
 
 def changes_of(service: Service, before: KernelService | None, after: KernelService) -> list[Command]:

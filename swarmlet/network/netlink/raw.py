@@ -1,7 +1,9 @@
-"""Netlink reads that are too frequent for pyroute2, which takes ten times as long. Never writes."""
+"""Reads from the kernel that are too frequent for pyroute2, which takes ten times as long. Never writes."""
 
 from __future__ import annotations
 
+import ctypes
+import os
 import socket
 import struct
 from contextlib import suppress
@@ -14,6 +16,8 @@ HEADER = struct.Struct("=IHHII")
 """`struct nlmsghdr`."""
 _DATAGRAM_BYTES_MAX = 1 << 15
 
+_libc = ctypes.CDLL(None, use_errno=True)
+
 
 def query(kernel: socket.socket, request: NetlinkRequest) -> bytes:
     """Returns the kernel's undecoded reply with its headers, which may be an error. Raises OSError."""
@@ -24,3 +28,13 @@ def query(kernel: socket.socket, request: NetlinkRequest) -> bytes:
         while request.flags & NLM_F_DUMP:
             parts.append(kernel.recv(_DATAGRAM_BYTES_MAX, socket.MSG_DONTWAIT))
     return b"".join(parts)
+
+
+def getsockopt(descriptor: int, option: int, requested: bytes) -> bytes:
+    """Reads an IP option that takes input, which Python's getsockopt cannot pass. Raises OSError."""
+    buffer = ctypes.create_string_buffer(requested, len(requested))
+    length = ctypes.c_uint(len(requested))
+    if _libc.getsockopt(descriptor, socket.IPPROTO_IP, option, buffer, ctypes.byref(length)) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return buffer.raw
