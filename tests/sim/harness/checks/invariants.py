@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from functools import partial
 
 from swarmlet.api import pb, taskstate
+from swarmlet.api.updatestate import is_rolling_back
 from swarmlet.manager.dispatcher.draining import NODE_SECONDS
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
 from swarmlet.store.store import Store
@@ -203,7 +204,8 @@ class InvariantChecker:
                 if taskstate.has_completed(task):
                     self._completed_at.setdefault(_job_slot(task), now)
             case pb.Service() as service:
-                if service.spec.update_config.order == pb.UPDATE_ORDER_START_FIRST:
+                orders = (service.spec.update_config.order, service.spec.rollback_config.order)
+                if pb.UPDATE_ORDER_START_FIRST in orders[: 1 + is_rolling_back(service)]:
                     self._starts_first.add(service.id)
             case pb.Node() as node:
                 old = change.old

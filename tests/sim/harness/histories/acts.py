@@ -10,7 +10,17 @@ from typing import Any
 
 from swarmlet.api import pb
 from tests.sim.harness.histories.operator import SHARED_NETWORK, STACK, WAIT_SECONDS, HistoryOperator
-from tests.sim.harness.histories.settings import BAD, GOOD, MIGRATION, PORT, SECRET, TRAITS, Settings, is_good
+from tests.sim.harness.histories.settings import (
+    BAD,
+    BAD_SERVERS,
+    GOOD,
+    MIGRATION,
+    PORT,
+    SECRET,
+    TRAITS,
+    Settings,
+    is_good,
+)
 
 LABELLED = "node.labels.zone==a"
 CONSTRAINTS = (LABELLED, "node.hostname!=w1")
@@ -160,7 +170,13 @@ async def _add_other_services(operator: HistoryOperator) -> None:
 # ---- releases and other changes
 
 
-@act(_exists, quality=QUALITIES, by=_ways)
+def _qualities(operator: HistoryOperator) -> list[str]:
+    if _main(operator).is_job:
+        return list(QUALITIES)
+    return [*QUALITIES, GOOD, GOOD, *BAD_SERVERS, "exit0"]
+
+
+@act(_exists, quality=_qualities, by=_ways)
 async def release(operator: HistoryOperator, quality: str, by: str) -> None:
     await operator.change(by, operator.main, image=operator.build(quality))
 
@@ -212,7 +228,7 @@ async def retry(operator: HistoryOperator, has_label: bool) -> None:
     await operator.repeat(**({"label": f"build-{next(operator.numbers)}"} if has_label else {}))
 
 
-@act(_is_server, by=_ways)
+@act(lambda operator: _exists(operator) and not _main(operator).has("job", "global_job", "cron"), by=_ways)
 async def label_service(operator: HistoryOperator, by: str) -> None:
     await operator.change(by, operator.main, label=f"build-{next(operator.numbers)}")
 
@@ -266,6 +282,11 @@ async def _on_main(operator: HistoryOperator, kind: str, words: str, *aims: Sett
 @act(_is_server)
 async def restart(operator: HistoryOperator) -> None:
     await _on_main(operator, "restart", "restart", _main(operator))
+
+
+@act(lambda operator: _exists(operator) and operator.services[operator.main].is_paused)
+async def resume(operator: HistoryOperator) -> None:
+    await _on_main(operator, "update", "update", _main(operator))
 
 
 @act(lambda operator: _exists(operator) and operator.services[operator.main].state == "held")

@@ -17,6 +17,8 @@ from tests.sim.harness.histories.settings import MIGRATION, UPDATE_DELAY_SECONDS
 
 NO_NODE_SECONDS = 30
 """How long an update looks for a node before it fails. The wait for its rollback begins then."""
+IDLE_SECONDS = 25
+"""Longer than a command watches tasks that run, and then their published ports."""
 Verdicts = Iterator[tuple[bool, str]]
 Check = Callable[[Record], Verdicts]
 CHECKS: list[Check] = []
@@ -53,7 +55,7 @@ def _shares_secret(service: Service) -> bool:
 
 def _budget_may_wait(snapshot: Snapshot, service: Service) -> bool:
     is_short = len(service.serving) < service.settings.replicas or not snapshot.has_room(service.settings)
-    return service.settings.has("budget") and is_short
+    return service.settings.has("budget", "no_outage") and is_short
 
 
 def _runs_its_settings(snapshot: Snapshot, service: Service) -> bool:
@@ -90,7 +92,7 @@ def replicas_are_those_of_a_new_service(record: Record) -> Verdicts:
         if service.is_paused or not is_good(settings.image) or not record.has_worked(key):
             continue
         # Without restarts, a replica that is drained or fails to start is gone for good.
-        least = 0 if settings.has("no_restart") else _replicas_min(record, after, key)
+        least = 0 if settings.may_give_up else _replicas_min(record, after, key)
         most = len(after.nodes) if settings.is_global else settings.replicas
         yield least <= len(service.running) <= most, _describe(key, service)
 
@@ -164,7 +166,7 @@ def _has_obstacle(record: Record, key: str) -> bool:
     aims = record.aims.get(key, [old.settings] if old else [])
     if old and aims:
         is_replaced = all(aim.image != old.settings.image for aim in aims)
-        has_gaps = old.settings.has("no_restart") and len(old.serving) < before.placeable(old.settings)
+        has_gaps = old.settings.may_give_up and len(old.serving) < before.placeable(old.settings)
         if ((old.is_paused or has_gaps) and not is_replaced) or _budget_may_wait(before, old):
             return True
     # A node that is lost during the act does not count.
@@ -194,7 +196,7 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     fewest = min(sum(container.runs_at(time) for container in good) for time in times)
     versions = [old.settings, new.settings, *record.aims.get(key, ())]
     wanted = min(snapshot.placeable(settings) for snapshot in (before, after) for settings in versions)
-    may_have_gaps = old.settings.has("no_restart", "on_failure") or old.settings.is_global
+    may_have_gaps = old.settings.may_give_up or old.settings.has("on_failure") or old.settings.is_global
     if may_have_gaps or _replaces_lone_canaries(record, key, old):
         wanted = min(wanted, len(old.serving))
     staying = old.serving
@@ -221,15 +223,18 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     """Returns how many replicas the act may stop before their successors run."""
     settings = old.settings
     is_tight = settings.has("one_per_node") or settings.is_global
-    overlaps = settings.has("start_first") and not is_tight
+    # A failed release may be rolled back, and the act may find or resume a rollback.
+    is_rollback = {record.is_rollback, record.is_rollback or old.state.startswith("rollback")}
+    is_rollback |= {True} if record.after.services[key].state.startswith("rollback") else set()
+    overlaps = all(settings.starts_first(is_rollback=kind) for kind in is_rollback) and not is_tight
     is_updated = (key in record.aims and record.kind != "scale") or old.is_rolling
     unconstrained = replace(settings, constraints=())
     drained = sum(not record.after.allows(container.node, unconstrained) for container in old.serving)
     misplaced = sum(not record.after.allows(container.node, settings) for container in old.serving) - drained
     # A container that crashes later has replaced its predecessor in either order.
-    crashes = any(aim.image.startswith("crash") for aim in record.aims.get(key, [settings]))
+    crashes = any(aim.quality in ("crash", "oom", "sick") for aim in record.aims.get(key, [settings]))
     stops_first = crashes or not overlaps
-    stops = settings.batch * (is_updated and stops_first)
+    stops = max(settings.batch(is_rollback=kind) for kind in is_rollback) * (is_updated and stops_first)
     stops += misplaced * (stops_first or settings.has("no_restart"))
     is_interchangeable = settings.replicas > 1 and not settings.has("slot_in_hostname")
     moves_first = (overlaps or is_interchangeable) and not (settings.has("no_restart") or record.is_disturbed)
@@ -257,11 +262,13 @@ def success_means_the_wanted_containers(record: Record) -> Verdicts:
         if key not in record.aims or (service.is_paused and (record.kind == "scale" or record.accepts_pause)):
             continue
         settings = service.settings
+        if record.may_pass(key, settings):
+            continue
         if service.state == "held":
             is_reached = is_good(settings.image) or not now.placeable(settings)
         else:
             is_reached = _runs_its_settings(now, service) and service.serving == service.running
-        if record.has_worked(key) and not record.is_disturbed and not settings.has("no_restart"):
+        if record.has_worked(key) and not record.is_disturbed and not settings.may_give_up:
             is_reached &= len(service.running) >= _replicas_min(record, now, key)
         if not settings.is_global and not settings.replicas:
             is_reached &= not service.running
@@ -311,7 +318,9 @@ def bad_release_costs_one_batch(record: Record) -> Verdicts:
     for key, old, new in record.lasting():
         # The rollback of a completed update does not wait for its first batch, so a crash comes too late.
         is_unwatched = record.is_rollback and old.state in ("none", "completed")
-        if _is_bad_release(record, key) and not (is_unwatched and new.settings.image.startswith("crash")):
+        is_late = is_unwatched and new.settings.quality in ("crash", "oom", "sick", "exit0")
+        may_pass = any(record.may_pass(key, aim) for aim in record.aims.get(key, ()))
+        if _is_bad_release(record, key) and not (is_late or may_pass or old.settings.has("tolerant")):
             yield from _judge_dip(record, key, old, new)
 
 
@@ -387,9 +396,20 @@ def command_ends_within_its_timeout(record: Record) -> Verdicts:
         yield seconds <= limit, f"{seconds:.0f} s without progress"
 
 
+@check
+def command_ends_when_nothing_can_still_happen(record: Record) -> Verdicts:
+    """It may wait for a node, for a budget, and for the delay between two batches."""
+    now = record.at_exit
+    services = [now.services[key] for key in record.aims if key in now.services]
+    if services and not any(may_stall(now, service) for service in services):
+        has_delay = any(service.settings.has("delay", "rollback_delay") for service in services)
+        seconds = min(now.time - record.before.time, *(service.idle_seconds for service in services))
+        yield seconds <= IDLE_SECONDS + UPDATE_DELAY_SECONDS * has_delay, f"{seconds:.0f} s for nothing"
+
+
 @awaited
 def update_comes_to_an_end(record: Record) -> Verdicts:
-    for key, service in _servers(record.after):
+    for key, service in record.after.services.items():
         yield not service.is_rolling or may_stall(record.after, service), _describe(key, service)
 
 
@@ -404,8 +424,9 @@ def finished_replica_does_not_run_again(record: Record) -> Verdicts:
         if key not in record.aims and old.is_settled:
             for slot in old.finished_slots(record.after.time):
                 runs = [run for run in old.containers if run.slot == slot]
-                if all(run.image != old.settings.image for run in runs):
-                    continue  # The last release's task has waited for a node, so this is its first run.
+                is_due = old.state == "rollback_completed" and not record.before.has_room(old.settings)
+                if is_due or all(run.image != old.settings.image for run in runs):
+                    continue  # The task of the last release or rollback has waited for a node until now.
                 ended_at = max(run.ended_at for run in runs)
                 again = [run for run in record.started(new) if run.slot == slot and run.started_at > ended_at]
                 yield not again, f"{again}"
@@ -435,6 +456,8 @@ def scheduled_job_runs_only_when_it_is_due(record: Record) -> Verdicts:
     for key, old, new in record.lasting() if record.kind and not record.is_disturbed else ():
         if not (new.settings.has("cron") and is_good(old.settings.image) and is_good(new.settings.image)):
             continue
+        if not record.before.has_room(old.settings):
+            continue  # A run that was due has waited for a node.
         for container in record.started(new):
             second = container.task.created_at.seconds % 60
             earlier = (other for other in new.containers if other.started_at < container.started_at - 1)

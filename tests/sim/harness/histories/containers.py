@@ -14,6 +14,21 @@ from swarmlet.runtime.base import TaskResources
 from tests.sim.harness.world.lookups import addresses_of
 from tests.sim.harness.world.volumes import VolumeEngine
 from tests.simulated import Behaviour, SimulatedController
+from tests.simulated_sockets import SimulatedSockets
+
+_ENDINGS = {"crash": (3.0, 1), "exit0": (1.0, 0), "oom": (3.0, 137), "late": (20.0, 1)}
+"""After how many seconds the programs of these repositories end, and with which code."""
+
+
+def sockets_of(task: pb.Task) -> SimulatedSockets | None:
+    """Returns the sockets of a program that is told to listen. Those of others cannot be observed."""
+    container = task.spec.container_spec
+    if "LISTEN=80" not in container.env:
+        return None
+    sockets = SimulatedSockets()
+    if not container.image.startswith("exit0"):
+        (sockets.loopback_ports if container.image.startswith("deaf") else sockets.ports).update([80, 8000])
+    return sockets
 
 
 @dataclass(eq=False)
@@ -91,6 +106,8 @@ class RecordingEngine(VolumeEngine):
             end(exit_code)
 
         process.end = record_end
+        if container.image.startswith("sick"):
+            self.loop.call_later(1.0, lambda: self.task(task_id) and self.set_health(task_id, "no answer"))
 
     def on_stopping(self, task_id: str) -> None:
         super().on_stopping(task_id)
@@ -102,7 +119,8 @@ class RecordingEngine(VolumeEngine):
             return Behaviour(reject="no such image")
         if repository == "badstart" or self.has_outage:
             return Behaviour(start_seconds=1.0, fail_start="unhealthy container")
-        if repository == "crash":
-            return Behaviour(start_seconds=1.0, run_seconds=3.0, exit_code=1)
-        is_work = task.one_off or task.HasField("job_iteration")
+        is_work = task.one_off or task.HasField("job_iteration") or "WORK=1" in task.spec.container_spec.env
+        if repository == "crash" or (repository in _ENDINGS and not is_work):
+            seconds, exit_code = _ENDINGS[repository]
+            return Behaviour(start_seconds=1.0, run_seconds=seconds, exit_code=exit_code)
         return Behaviour(start_seconds=2.0, run_seconds=2.0 if is_work else None, stop_seconds=1.5)

@@ -51,7 +51,8 @@ def _check_caller(
 ) -> None:
     tasks = operator.world.invariants.truth.view.tasks
     wanted = {task.id for task in tasks if task.desired_state == pb.TASK_STATE_RUNNING and not task.one_off}
-    ready = {container.task.service_name for container in known if container.task.id in wanted}
+    able = (container for container in known if not container.image.startswith(("deaf", "sick")))
+    ready = {container.task.service_name for container in able if container.task.id in wanted}
     for key in sorted(operator.files.keys() - {MIGRATION}):
         targets = resolver.targets(key)
         reached = {run.task.service_name for run in running if targets & run.addresses}

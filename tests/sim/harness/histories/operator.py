@@ -13,11 +13,13 @@ from typing import Any
 import yaml
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired_up, is_occupying, is_ready
 from tests.sim.harness.histories.containers import Container
 from tests.sim.harness.histories.past import Past
 from tests.sim.harness.histories.records import Record, Service, Snapshot
 from tests.sim.harness.histories.settings import SECRET, Settings
 from tests.sim.harness.operators.operator_base import Operator
+from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
 from tests.sim.harness.world.registry import digest
 
@@ -177,15 +179,27 @@ class HistoryOperator(Operator):
     def _service(self, key: str, service: pb.Service) -> Service:
         own = [container for container in self.containers() if container.task.service_id == service.id]
         containers = [container for container in own if not container.task.one_off]
+        settings = self._settings(key, service.spec)
         return Service(
-            self._settings(key, service.spec),
+            settings,
             pb.UpdateState.Name(service.update_status.state).removeprefix("UPDATE_STATE_").lower(),
             self._view.history.revisions_of(service.id)[-1].number,
             containers,
             [container for container in own if container.task.one_off],
             [container for container in containers if container.exit_code is None],
             service.job_status.job_iteration.index,
+            self._idle_seconds(service, is_work=settings.is_job),
         )
+
+    def _idle_seconds(self, service: pb.Service, *, is_work: bool) -> float:
+        now = EPOCH.timestamp() + self.world.time()
+        tasks = self._view.tasks.find("service", service.id)
+        for task in tasks:
+            is_due_tomorrow = task.start_after.seconds > now + 3600
+            is_at_rest = is_due_tomorrow or (is_ready(task) and not (is_work or task.one_off))
+            if (is_desired_up(task) or is_occupying(task)) and not is_at_rest:
+                return 0.0
+        return now - max(stored.updated_at.seconds for stored in (service, *tasks))
 
     def _settings(self, key: str, spec: pb.ServiceSpec) -> Settings:
         template, view = spec.task_template, self._view

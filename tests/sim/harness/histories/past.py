@@ -62,7 +62,10 @@ class Past:
         for key, service in record.after.services.items():
             past = self.services.setdefault(key, ServicePast(service.settings))
             past.revisions.setdefault(service.revision, service.settings)
-            is_proven = service.serving or service.settings.release == past.good.release
+            has_passed = record.may_pass(key, service.settings) and any(
+                container.image == service.settings.image for container in service.containers
+            )
+            is_proven = has_passed or service.serving or service.settings.release == past.good.release
             if service.is_settled and (is_proven or service.settings.is_job):
                 past.good = service.settings
             if record.kind == "deploy" and service.settings in record.aims[key]:

@@ -23,6 +23,8 @@ class Service:
     steps: list[Container]
     running: list[Container]
     job_iteration: int
+    idle_seconds: float
+    """For how long `service ps` has shown no change, and no task that is about to start, stop or complete."""
 
     @property
     def serving(self) -> list[Container]:
@@ -129,6 +131,19 @@ class Record:
     @property
     def is_rollback(self) -> bool:
         return self.kind.startswith("rollback")
+
+    def may_pass(self, key: str, settings: Settings) -> bool:
+        """Whether the manual lets an update complete with this bad release, which looks like a good one."""
+        old = self.before.services.get(key)
+        good = self.good.get(key, settings)
+        was_serving = old is not None and bool(old.serving) and old.is_settled and is_good(good.image)
+        match settings.quality:
+            case "exit0":
+                is_server = was_serving and (good.has_port or good.has("listens", "route"))
+                return settings.has("on_failure", "no_restart") and not is_server
+            case "deaf":
+                return not (was_serving and good.has("listens") and good.has_port and settings.has_port)
+        return settings.quality == "late"
 
     def has_worked(self, key: str) -> bool:
         """Whether the service has settings that work for all of its replicas."""

@@ -11,6 +11,9 @@ import yaml
 GOOD = "ok"
 BAD = ("reject", "badstart", "crash")
 """The repositories of images that cannot be pulled, cannot start, or crash within the monitor time."""
+BAD_SERVERS = ("exit0", "oom", "deaf", "sick", "late")
+"""Those of programs that exit with 0 at once, are killed for memory, never listen where they can be reached,
+fail every health check after the first, or crash after the monitor time."""
 PORT = 8080
 SECRET = "key"
 MIGRATION = "migrate"
@@ -25,28 +28,55 @@ class Trait(NamedTuple):
     excludes: tuple[str, ...] = ()
 
 
-_OF_REPLICAS = ("one_per_node", "slot_in_hostname", "budget")
-_OF_UPDATES = ("start_first", "rolls_back", "canary", "delay", "pairs", "pre_start", "route")
-_NOT_FOR_JOBS = (*_OF_REPLICAS, *_OF_UPDATES, "global", "on_failure", "no_restart")
+def _rollout_trait(kind: str, key: str, value: object, *excludes: str) -> Trait:
+    """Returns a setting of updates or of rollbacks, as `kind` says."""
+    flag = f"--{kind}-{key.replace('_', '-')} {value}"
+    return Trait(flag, f"deploy: {{{kind}_config: {{{key}: {value}}}}}", excludes)
+
+
+_OF_REPLICAS = ("one_per_node", "slot_in_hostname", "budget", "no_outage")
+_OF_UPDATES = ("start_first", "rolls_back", "canary", "delay", "pairs", "monitor", "tolerant", "pre_start")
+OF_ROLLBACKS = ("rollback_start_first", "rollback_delay", "rollback_pairs", "rollback_monitor")
+_OF_RESTARTS = ("on_failure", "no_restart", "attempts", "backoff")
+_NOT_FOR_WORK = (*_OF_REPLICAS, *_OF_UPDATES, *OF_ROLLBACKS, *_OF_RESTARTS, "global", "route", "listens")
+_NOT_FOR_JOBS = (*_NOT_FOR_WORK, "one_shot", "periodic")
 TRAITS = {
-    "start_first": Trait(
-        "--update-order start-first --rollback-order start-first",
-        "deploy: {update_config: {order: start-first}, rollback_config: {order: start-first}}",
-    ),
+    "start_first": _rollout_trait("update", "order", "start-first"),
+    "rollback_start_first": _rollout_trait("rollback", "order", "start-first"),
+    "delay": _rollout_trait("update", "delay", f"{UPDATE_DELAY_SECONDS}s"),
+    "rollback_delay": _rollout_trait("rollback", "delay", f"{UPDATE_DELAY_SECONDS}s"),
+    "pairs": _rollout_trait("update", "parallelism", 2),
+    "rollback_pairs": _rollout_trait("rollback", "parallelism", 2),
+    "monitor": _rollout_trait("update", "monitor", "7s"),
+    "rollback_monitor": _rollout_trait("rollback", "monitor", "7s"),
+    "tolerant": _rollout_trait("update", "max_failure_ratio", 0.4, "no_outage"),
     "rolls_back": Trait(
         "--update-failure-action rollback", "deploy: {update_config: {failure_action: rollback}}"
     ),
     "canary": Trait("--update-canary 1", "x-swarmlet: {update_canary: 1}"),
-    "delay": Trait(
-        f"--update-delay {UPDATE_DELAY_SECONDS}s",
-        f"deploy: {{update_config: {{delay: {UPDATE_DELAY_SECONDS}s}}}}",
-    ),
-    "pairs": Trait("--update-parallelism 2", "deploy: {update_config: {parallelism: 2}}"),
     "pre_start": Trait("--pre-start migrate", "pre_start: [{command: migrate}]"),
     "route": Trait("", "x-swarmlet: {routes: ['shop.invalid:8000']}"),
     "one_per_node": Trait("--replicas-max-per-node 1", "deploy: {placement: {max_replicas_per_node: 1}}"),
     "slot_in_hostname": Trait("--hostname web{{.Task.Slot}}", "hostname: 'web{{.Task.Slot}}'"),
     "budget": Trait("--max-unavailable 1", "x-swarmlet: {max_unavailable: 1}"),
+    "no_outage": Trait(
+        "--max-unavailable 0 --update-order start-first",
+        "{x-swarmlet: {max_unavailable: 0}, deploy: {update_config: {order: start-first}}}",
+        ("one_per_node", "budget", "no_restart"),
+    ),
+    "listens": Trait("--env LISTEN=80", "environment: {LISTEN: '80'}"),
+    "attempts": Trait("--restart-max-attempts 2", "deploy: {restart_policy: {max_attempts: 2}}"),
+    "backoff": Trait("--restart-max-delay 8s", "x-swarmlet: {restart_max_delay: 8s}"),
+    "one_shot": Trait(
+        "--restart-condition on-failure --env WORK=1",
+        "{environment: {WORK: '1'}, deploy: {restart_policy: {condition: on-failure}}}",
+        _NOT_FOR_WORK,
+    ),
+    "periodic": Trait(
+        "--restart-delay 24h --env WORK=1",
+        "{environment: {WORK: '1'}, deploy: {restart_policy: {condition: any, delay: 24h}}}",
+        (*_NOT_FOR_WORK, "one_shot"),
+    ),
     "on_failure": Trait(
         "--restart-condition on-failure", "deploy: {restart_policy: {condition: on-failure}}"
     ),
@@ -65,7 +95,7 @@ TRAITS = {
 
 
 def is_good(image: str) -> bool:
-    return image.partition(":")[0] not in BAD
+    return image.partition(":")[0] not in (*BAD, *BAD_SERVERS)
 
 
 @dataclass(frozen=True)
@@ -88,7 +118,17 @@ class Settings:
 
     @property
     def is_job(self) -> bool:
-        return self.has("job", "global_job", "cron")
+        """Whether its containers are meant to complete, in whichever mode."""
+        return self.has("job", "global_job", "cron", "one_shot", "periodic")
+
+    @property
+    def may_give_up(self) -> bool:
+        """Whether a replica that fails may get no further container."""
+        return self.has("no_restart", "attempts")
+
+    @property
+    def quality(self) -> str:
+        return self.image.partition(":")[0]
 
     @property
     def is_global(self) -> bool:
@@ -99,9 +139,11 @@ class Settings:
         """What a container runs with."""
         return self.image, self.secret, self.networks, self.has_port
 
-    @property
-    def batch(self) -> int:
-        return 2 if self.has("pairs") else 1
+    def batch(self, *, is_rollback: bool) -> int:
+        return 2 if self.has("rollback_pairs" if is_rollback else "pairs") else 1
+
+    def starts_first(self, *, is_rollback: bool) -> bool:
+        return self.has("no_outage", "rollback_start_first" if is_rollback else "start_first")
 
     def create_flags(self) -> str:
         flags = [TRAITS[trait].flags for trait in sorted(self.traits)]

@@ -18,19 +18,23 @@ from dataclasses import replace
 from typing import NamedTuple
 from unittest import mock
 
+import pytest
+
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher import liveness
 from swarmlet.node.manager import membership
 from tests.command_modules import COMMAND_MODULES
 from tests.sim.harness.histories.acts import ACTS
 from tests.sim.harness.histories.checks import AWAITED, CHECKS
-from tests.sim.harness.histories.containers import RecordingEngine
+from tests.sim.harness.histories.containers import RecordingEngine, sockets_of
 from tests.sim.harness.histories.names import NAME_CHECKS, watch_names
 from tests.sim.harness.histories.operator import HistoryOperator
+from tests.sim.harness.histories.settings import OF_ROLLBACKS
 from tests.sim.harness.runs.operatorruns import OperatorRun
 from tests.sim.harness.runs.operatorschedule import weighted
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.spread.histories import replicas_are_spread
+from tests.simulated_sockets import simulate_sockets
 
 LENGTHS = (4, 5, 5, 6, 6, 7, 8, 10, 14)
 """How many acts follow the first deployment. Most faults need few, and each takes 0.2 s."""
@@ -58,9 +62,14 @@ TOPICS = {
     "lost nodes": Topic("lose_node return_node", "one_per_node slot_in_hostname delay delay", "lose_node"),
     "scaling": Topic("scale stop start rollback"),
     "canaries": Topic("promote scale toggle_constraint", "canary canary canary"),
-    "rollbacks": Topic("rollback rollback_to rollback_stack", "", "outage"),
+    "rollbacks": Topic("rollback rollback_to rollback_stack resume", " ".join(OF_ROLLBACKS), "outage"),
     "restarts": Topic("restart label_service overtaken_release"),
-    "exits": Topic("end_container start_exited", "on_failure no_restart"),
+    "exits": Topic("end_container start_exited", "on_failure no_restart attempts backoff"),
+    "bad servers": Topic("release redeploy", "listens port port on_failure tolerant monitor"),
+    "budgets": Topic("rollback scale", "no_outage no_outage budget"),
+    "work": Topic(
+        "redeploy label_service rollback deactivate_node activate_node", "periodic one_shot no_restart"
+    ),
     "secrets": Topic("rotate_secret", "secret secret secret"),
     "ports": Topic("toggle_port toggle_host_program toggle_rival redeploy", "port port", "toggle_rival"),
     "jobs": Topic("scale wait", "cron job global_job"),
@@ -76,6 +85,7 @@ TOPICS = {
 }
 _SHARES = {
     "start_first": 0.4,
+    "rollback_start_first": 0.3,
     "rolls_back": 0.5,
     "global": 0.12,
     "canary": 0.1,
@@ -157,6 +167,11 @@ class HistoryRun(DrawnRun):
 
     def _classes(self) -> tuple[type, type]:
         return RecordingEngine, HistoryOperator
+
+    async def go(self) -> DrawnRun:
+        with pytest.MonkeyPatch.context() as patch:
+            simulate_sockets(patch, sockets_of)
+            return await super().go()
 
     async def _carry_out(self, operator: HistoryOperator) -> None:
         self._operator = operator
