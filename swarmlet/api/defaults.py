@@ -21,6 +21,11 @@ STICKY_WAIT_NS = 300 * 10**9
 STOP_GRACE_PERIOD_NS = 10 * 10**9
 
 
+def monitor_ns_of(config: pb.UpdateConfig) -> int:
+    """Returns the monitor time of an update's or a rollback's settings."""
+    return config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS
+
+
 def with_defaults(service: pb.Service) -> pb.Service:
     """The service with every default in its spec."""
     full_service = pb.Service()
@@ -38,8 +43,7 @@ def with_defaults(service: pb.Service) -> pb.Service:
         config: pb.UpdateConfig = getattr(full_service.spec, field)
         if not is_given:
             config.parallelism = 1
-        if not config.HasField("monitor_ns"):
-            config.monitor_ns = UPDATE_MONITOR_NS
+        config.monitor_ns = monitor_ns_of(config)
     return full_service
 
 

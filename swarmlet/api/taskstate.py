@@ -42,16 +42,17 @@ def has_completed(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_COMPLETE and task.HasField("job_iteration")
 
 
-def is_periodic_run(task: pb.Task) -> bool:
-    """Whether the task has succeeded, and a long restart delay repeats it: Docker's way to schedule work.
+def is_periodic(task: pb.Task) -> bool:
+    """Whether a long restart delay repeats the task: Docker's way to schedule work.
 
     The clients of a server would wait all that time.
     """
-    return (
-        task.status.state == pb.TASK_STATE_COMPLETE
-        and task.spec.restart_policy.delay_ns >= PERIOD_NS_MIN
-        and not is_server(task)
-    )
+    return task.spec.restart_policy.delay_ns >= PERIOD_NS_MIN and not is_server(task)
+
+
+def is_periodic_run(task: pb.Task) -> bool:
+    """Whether the task is periodic, and has succeeded."""
+    return task.status.state == pb.TASK_STATE_COMPLETE and is_periodic(task)
 
 
 def is_server(task: pb.Task) -> bool:

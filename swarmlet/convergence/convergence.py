@@ -19,11 +19,10 @@ import time
 from collections.abc import Callable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import schedule_of
+from swarmlet.api.jobs import is_run_finished, schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back, tolerates
-from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, keeps_tasks, why_none
 from swarmlet.convergence.goal import (
     ROLLING,
     Goal,
@@ -38,7 +37,8 @@ from swarmlet.convergence.slot_history import SlotHistory
 from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.convergence.unplaced import awaits_node, describe_unplaced, excused_seconds
-from swarmlet.rules.services.budget import describe_wait
+from swarmlet.rules.nodes.global_nodes import exclusion_reason, has_matching_node, is_paused_for, why_none
+from swarmlet.rules.services.budget import allows_no_stop, describe_wait
 from swarmlet.rules.services.dependencies import awaited_service_of
 from swarmlet.rules.services.revision import Revision, is_unseen
 from swarmlet.rules.tasks.slot_tasks import (
@@ -50,6 +50,8 @@ from swarmlet.rules.tasks.slot_tasks import (
     group_slots,
     has_closed_ports,
     has_failed,
+    is_awaited,
+    is_lost,
     slot_of,
     slot_order,
 )
@@ -67,6 +69,8 @@ from swarmlet.rules.tasks.waits import Stopping, stopping_tasks, wait_of
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""
 SLOW_SECONDS = 10.0
+OLD_TASKS_SECONDS = 30.0
+"""How long old tasks are awaited once the new ones serve, unless the user has given a timeout."""
 
 
 class Convergence:
@@ -99,6 +103,8 @@ class Convergence:
         self._has_rolled = False
         self._step = ""
         self._has_stopped_tasks = False
+        self._lost_before: set[Key] = set()
+        """The slots that had lost their nodes when the wait began."""
         self._cause = ""
         """Why the update was paused or rolled back."""
 
@@ -199,6 +205,7 @@ class Convergence:
         assert service is not None
         if self._known_since is None:
             self._known_since = self._progress_at = now_seconds
+            self._lost_before = {slot_of(task) for task in self._tasks.values() if is_lost(task)}
         is_stopped = self._goal.accepts_stopped_update(service)
         if not is_stopped:
             self._check_rollout(service)
@@ -231,15 +238,16 @@ class Convergence:
     def _await_stopping(self, status: ConvergenceStatus, now: float) -> None:
         """Keeps the wait going while tasks that should stop have not ended, and lists them in the status.
 
-        Beside replicas that serve, they are awaited only if this change has stopped them, and only until the
-        timeout: a worker may have hours to finish its job.
+        Beside replicas that serve, they are awaited only if this change has stopped them, and not for
+        long: a worker may have hours to finish its job.
         """
         tasks = (task for task in self._tasks.values() if not status.total or self._goal.precedes(task))
         status.stopping = [task for task in tasks if is_end_awaited(status.service, task, self._nodes)]
         if status.stopping and not self._has_stopped_tasks:
             self._has_stopped_tasks, self._progress_at = True, now
         status.has_stopped_tasks = self._has_stopped_tasks
-        if status.total and now - self._progress_at >= self._timeout.seconds:
+        seconds_max = self._timeout.seconds if self._timeout.is_for_all else OLD_TASKS_SECONDS
+        if status.total and now - self._progress_at >= seconds_max:
             status.still_stopping, status.stopping = list(map(self._name_of, status.stopping)), ()
         status.is_over &= not status.stopping
 
@@ -278,8 +286,20 @@ class Convergence:
                 f"{self._cause}{ending(status)}The update was rolled back: "
                 f"service {self.name} runs its last good revision"
             )
+        if is_rolling_back(service) and self._is_blocked_by_budget(service):
+            cause = f"{self._cause}. " if self._cause else ""
+            raise NotConverged(
+                f"{cause}The rollback of service {self.name} would have to stop a task first: "
+                f"{describe_wait(service.budget_wait)}"
+            )
         if self._cause and status.state not in ROLLED_BACK:
             raise NotConverged(f"{self._cause}. Service {self.name} was changed again during its rollback")
+
+    def _is_blocked_by_budget(self, service: pb.Service) -> bool:
+        """Whether no replica may be missing, and every new task waits for an old one to stop."""
+        is_stalled = allows_no_stop(service.spec) and service.budget_wait.is_stalled
+        new = [task for task in self._tasks.values() if task.spec_version == service.spec_version]
+        return is_stalled and {bool(task.takes_place_of) for task in new if is_awaited(task)} == {True}
 
     def _cause_of(self, status: pb.UpdateStatus) -> str:
         """Returns why the update failed: the managers' message, with the service's name in front once.
@@ -302,15 +322,15 @@ class Convergence:
         note = outdated = ""
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
-                nodes = self._nodes()
-                eligible = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
+                nodes = self._nodes().values()
+                eligible = {(0, node.id) for node in nodes if not exclusion_reason(service.spec, node)}
                 if is_job(mode) or self._goal.must_complete:
                     eligible |= {key for key, slot in by_key.items() if self._has_begun(slot)}
                 by_key = {key: slot for key, slot in by_key.items() if key in eligible}
                 total = len(eligible)
                 outdated = "" if of_all_revisions or is_job(mode) else self._describe_outdated(service)
-                note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
-                is_due = self._goal.must_complete or (is_job(mode) and has_matching_node(service, nodes))
+                note = "" if total else f"no node can run it: {why_none(service.spec, nodes)}"
+                is_due = self._goal.must_complete or (is_job(mode) and has_matching_node(service.spec, nodes))
                 if note and (is_due or outdated):
                     # Work that has run nowhere is not complete, nor is a release that has reached no node.
                     total, note = 1, f"{note}; {outdated}" if outdated else note
@@ -318,6 +338,9 @@ class Convergence:
                 total = mode.replicated_job.total_completions
             case _:
                 total = mode.replicated.replicas
+        if is_run_finished(service.job_status):
+            # The last run of a schedule that has since been removed gets no further tasks.
+            total, note = len(by_key), "" if by_key else "its last run is over"
         if not total and not note:
             note = "it has 0 replicas"
         self._stopping = stopping_tasks(self._tasks.values())
@@ -328,7 +351,7 @@ class Convergence:
         """Names the paused nodes that keep a global service's earlier revision; empty if there are none."""
         nodes = self._nodes()
         revision = Revision(service, nodes.get)
-        paused = {node.id for node in nodes.values() if keeps_tasks(service, node)}
+        paused = {node.id for node in nodes.values() if is_paused_for(service.spec, node)}
         kept = (task for task in self._tasks.values() if task.node_id in paused and is_desired(task))
         names = {self._hostname(task.node_id) for task in kept if not is_up_to_date(service, revision, task)}
         return f"an earlier revision stays on {', '.join(sorted(names))} while paused" if names else ""
@@ -484,7 +507,9 @@ class Convergence:
         earlier = [task for task in tasks if task.spec_version.index < version or not self._goal.is_changed]
         # A completed update has cost no slot its node. Without an update, only a Down node excuses a slot.
         excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
-        return (waiting & excused) - {slot_of(task) for task in tasks if is_running(task)}
+        return (waiting & (excused | self._lost_before)) - {
+            slot_of(task) for task in tasks if is_running(task)
+        }
 
     def _is_on_lost_node(self, task: pb.Task) -> bool:
         """Whether the task's node is known and DOWN."""
@@ -586,6 +611,8 @@ def _has_failed_with_log(task: pb.Task) -> bool:
 def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
     """Describes how the `failed` task ended, or else any error of the slot's current task."""
     task = slot.task
+    if slot.phase is Phase.GIVEN_UP and not has_failed(task):
+        return f"was stopped and is not restarted: run `swarmlet service update --force {task.service_name}`"
     if failed is not None:
         return f"{describe_outcome(failed, is_given_up=slot.phase is Phase.GIVEN_UP)}: {reason_of(failed)}"
     return reason_of(task) if task.status.err else task.status.health_error

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired, is_running
-from swarmlet.convergence.global_nodes import exclusion_reason
 from swarmlet.convergence.goal import ROLLING, is_end_awaited, is_port_awaited, is_up_to_date
+from swarmlet.rules.nodes.global_nodes import exclusion_reason
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.slot_tasks import slot_of
 
@@ -71,7 +71,7 @@ def docker_progress(
         else:
             shown.append(task)
     if is_global(service.spec.mode):
-        eligible = {node.id for node in nodes.values() if not exclusion_reason(service, node)}
+        eligible = {node.id for node in nodes.values() if not exclusion_reason(service.spec, node)}
         # The display would wait forever for a node that has only tasks of the past.
         shown = [task for task in shown if is_desired(task) or task.node_id in eligible]
         if service.update_status.state in ROLLING:

@@ -17,7 +17,7 @@ from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass, replace
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.defaults import monitor_ns_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_closed_port, is_occupying, is_to_run
 from swarmlet.api.updatestate import PAUSED
@@ -80,8 +80,7 @@ class Goal:
 
 def monitor_of(service: pb.Service) -> float:
     """How many seconds a new task must run to count as stable."""
-    config = service.spec.update_config
-    return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+    return monitor_ns_of(service.spec.update_config) / 1e9
 
 
 def is_up_to_date(service: pb.Service, revision: Revision, task: pb.Task) -> bool:

@@ -9,14 +9,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.tasks.slot_tasks import (
-    Key,
-    Phase,
-)
-from swarmlet.rules.tasks.task_errors import (
-    format_failures,
-    together,
-)
+from swarmlet.rules.tasks.slot_tasks import Key, Phase
+from swarmlet.rules.tasks.task_errors import format_failures, together
 from swarmlet.util.plurals import plural
 
 REQUEUE_SECONDS = 1.0

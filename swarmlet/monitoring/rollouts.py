@@ -12,13 +12,13 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.defaults import monitor_ns_of
 from swarmlet.api.taskstate import is_desired, is_occupying, is_ready
-from swarmlet.convergence.global_nodes import exclusion_reason
 from swarmlet.monitoring.health import failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.nodes.availability import availability_for
+from swarmlet.rules.nodes.global_nodes import exclusion_reason
 from swarmlet.rules.services.revision import Revision, has_stale_gateway
 from swarmlet.rules.tasks.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
 from swarmlet.rules.tasks.waits import stopping_tasks, wait_of
@@ -106,7 +106,7 @@ class Rollouts:
     def is_eligible(self, service_id: str, node_id: str) -> bool:
         """Whether the node exists, and gets a task of the service if that is global."""
         node = self._nodes.get(node_id)
-        return node is not None and not exclusion_reason(self._services[service_id], node)
+        return node is not None and not exclusion_reason(self._services[service_id].spec, node)
 
     def waits(self, service_id: str) -> list[TaskWait]:
         """Returns what the service's tasks wait for, the oldest first."""
@@ -232,8 +232,7 @@ def _waits(
     elif has_next:
         yield "The next task is about to be replaced."
     else:
-        monitor_ns = config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS
-        yield f"The new tasks must keep running for {format_duration(monitor_ns)}."
+        yield f"The new tasks must keep running for {format_duration(monitor_ns_of(config))}."
 
 
 def _without_spec(task: pb.Task) -> pb.Task:

@@ -19,6 +19,7 @@ from swarmlet.rules.data.storage import Storage, is_on_file_server, name_for
 from swarmlet.rules.data.volumes import describe_claimed, is_remote, written_volumes
 from swarmlet.rules.data.writers import guarded_mounts, why_one_writer
 from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.services.budget import allows_no_stop
 from swarmlet.rules.services.identity import has_slot_hostname
 from swarmlet.store.tables import Tables, data_of, volumes_of
 from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned, unnamed_data
@@ -66,11 +67,6 @@ def why_no_overlap(
     if data_of(old).difference(folder_names(old.spec.container_spec)):
         return HAS_DATA
     return "it has a device" if _devices(old) else _why_named(old)
-
-
-def allows_no_stop(spec: pb.ServiceSpec) -> bool:
-    """Whether the service's disruption budget is 0."""
-    return spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable
 
 
 def must_start_first(spec: pb.ServiceSpec) -> bool:

@@ -26,11 +26,12 @@ from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
-from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good, lacks_tasks, settled_count
+from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good, lacks_tasks, unstable_slots
 from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
 from swarmlet.rules.commands.records import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.services.budget import budget_group
+from swarmlet.rules.tasks.slot_tasks import waits_for_node
 from swarmlet.util.quantities import format_duration
 
 
@@ -84,8 +85,8 @@ class RollingRestart:
             if names := ", ".join(sorted(status.service.spec.name for status in lacking)):
                 progress.say(f"not waiting for all replicas of services that lack tasks already: {names}")
             # Such a service only has to get back the replicas that it has now.
-            counts = (f"{status.service.id}:{settled_count(status)}" for status in lacking)
-            self.label(node.id, BEGUN_LABEL, ",".join(counts))
+            entries = ("+".join([f"{status.service.id}:", *unstable_slots(status)]) for status in lacking)
+            self.label(node.id, BEGUN_LABEL, ",".join(entries))
 
     def confirm(self, node: pb.Node, progress: Progress) -> None:
         """Renews or retakes the node's restart lease: the command may have been suspended since `begin`."""
@@ -139,11 +140,17 @@ class RollingRestart:
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
         def is_back(status: ConvergenceStatus) -> bool:
-            count = settled_count(status)
+            unstable, before = unstable_slots(status), excused.get(status.service.id)
+            if before is None and len(status.slots) < status.total:
+                return False
+            missing = [slot for name, slot in unstable.items() if name not in (before or ())]
             if REBOOT_LABEL in labels:
-                here = (slot for slot in status.slots.values() if slot.task.node_id == node_id)
-                count += sum(is_stopped_for_good(slot) and not slot.is_settled for slot in here)
-            return count >= min(expected.get(status.service.id, status.total), status.total)
+                missing = [
+                    slot for slot in missing if slot.task.node_id != node_id or not is_stopped_for_good(slot)
+                ]
+            # A replica that was waiting for a node may have taken the room of one that the restart has ended.
+            recovered = (before or set()) - unstable.keys()
+            return len(missing) <= len(recovered) and all(waits_for_node(slot.task) for slot in missing)
 
         with progress.step("wait until the node is back"):
             self.wait_until(why_not_back)
@@ -151,7 +158,7 @@ class RollingRestart:
             if DRAINED_LABEL in labels:
                 self.client.update(pb.Node, node_id, _restore_availability)
         entries = (entry.partition(":") for entry in labels.get(BEGUN_LABEL, "").split(","))
-        expected = {service_id: int(count) if count.isdecimal() else 0 for service_id, _, count in entries}
+        excused = {service_id: set(slots.split("+")[1:]) for service_id, _, slots in entries}
         with progress.step("wait for the services"):
             services = ServiceWatch(self.client)
             monitor_ns = round(services.longest_monitor_seconds() * 1e9)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
@@ -19,7 +18,15 @@ from swarmlet.convergence.goal import Goal, monitor_of
 from swarmlet.convergence.results import ConvergenceStatus, Slot
 from swarmlet.convergence.slot_history import CRASH_LOOP_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.tasks.slot_tasks import Phase, group_slots, has_failed, is_given_up, slot_of, slot_order
+from swarmlet.rules.tasks.slot_tasks import (
+    Phase,
+    ended_by_itself,
+    group_slots,
+    has_failed,
+    lifetime_seconds,
+    slot_of,
+    slot_order,
+)
 from swarmlet.rules.tasks.task_errors import format_failures, was_interrupted
 
 
@@ -69,14 +76,14 @@ class ServiceWatch:
         return status
 
 
-def settled_count(status: ConvergenceStatus) -> int:
-    """Returns how many replicas have served for the monitor time, or have completed."""
-    return sum(slot.is_stable for slot in status.slots.values())
+def unstable_slots(status: ConvergenceStatus) -> dict[str, Slot]:
+    """Returns the slots that have neither served for the monitor time nor completed, by number or node id."""
+    return {str(number or node): slot for (number, node), slot in status.slots.items() if not slot.is_stable}
 
 
 def is_stopped_for_good(slot: Slot) -> bool:
     """Whether a drain or a reboot has ended the slot's task, and its restart policy allows no other."""
-    return is_given_up([slot.task]) and (slot.task.status.interrupted or not has_failed(slot.task))
+    return slot.phase is Phase.GIVEN_UP and not ended_by_itself(slot.task)
 
 
 def lacks_tasks(status: ConvergenceStatus) -> bool:
@@ -93,7 +100,7 @@ def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) ->
     lifetimes: list[float] = []
     ended = (task for task in tasks if is_terminal(task.status.state) and task.HasField("running_since"))
     for task in sorted(ended, key=slot_order):
-        seconds = _lifetime_seconds(task)
+        seconds = lifetime_seconds(task, ended_at(task))
         is_clean = task.status.state == pb.TASK_STATE_COMPLETE
         if seconds >= max(monitor_seconds, 0 if is_clean else CRASH_LOOP_SECONDS):
             lifetimes.clear()
@@ -110,12 +117,12 @@ def _is_between_runs(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: floa
     if last.status.state != pb.TASK_STATE_COMPLETE:
         return False
     is_restarted = slot.phase is not Phase.GIVEN_UP and not slot.task.status.err
-    return is_restarted and last.HasField("running_since") and _lifetime_seconds(last) >= monitor_seconds
+    return (
+        is_restarted
+        and last.HasField("running_since")
+        and lifetime_seconds(last, ended_at(last)) >= monitor_seconds
+    )
 
 
 def _has_ended_by_itself(task: pb.Task) -> bool:
     return has_failed(task) and not was_interrupted(task)
-
-
-def _lifetime_seconds(task: pb.Task) -> float:
-    return (ended_at(task) - task.running_since.ToDatetime(UTC)).total_seconds()

@@ -10,6 +10,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.tasks.service_kind import kind_of
 from swarmlet.store.dependencies import restore_needs
 from swarmlet.store.following import note_replacement, note_rollback
 from swarmlet.store.tables import Tables
@@ -17,7 +18,7 @@ from swarmlet.store.tables import Tables
 
 def after_event(view: Tables, current: pb.Service, event: updates.Event, now: datetime) -> pb.Service:
     """Returns the service after the event, without the fields that an older leader would not maintain."""
-    is_submitted = isinstance(event, updates.SpecSubmitted)
+    is_submitted, was_verified = isinstance(event, updates.SpecSubmitted), updates.is_verified(current)
     if (
         isinstance(event, updates.SpecSubmitted)
         and event.spec != current.spec
@@ -26,6 +27,8 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
         # The result must not depend on whether the orchestrator has already seen the last change.
         current = updates.transition(current, updates.Started(), now)
     service = updates.transition(current, event, now)
+    if was_verified and not updates.is_verified(service):
+        service.last_good.kind = kind_of(current, view.tasks.find("service", current.id), now)
     if service.spec != current.spec:
         if not isinstance(event, updates.TaskFailed):
             note_replacement(service, current.spec)

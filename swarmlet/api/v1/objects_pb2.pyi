@@ -151,6 +151,28 @@ FIRST_BATCH_AWAITED: FirstBatch.ValueType  # 1
 FIRST_BATCH_PASSED: FirstBatch.ValueType  # 2
 Global___FirstBatch: _TypeAlias = FirstBatch  # noqa: Y015
 
+class _ServiceKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ServiceKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ServiceKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SERVICE_KIND_UNKNOWN: _ServiceKind.ValueType  # 0
+    SERVICE_KIND_SERVER: _ServiceKind.ValueType  # 1
+    """They have stayed up, and take connections."""
+    SERVICE_KIND_WORK: _ServiceKind.ValueType  # 2
+    """They have completed, as those of a one-shot or a periodic service do."""
+
+class ServiceKind(_ServiceKind, metaclass=_ServiceKindEnumTypeWrapper):
+    """What a revision has shown about whether the service's tasks are meant to end."""
+
+SERVICE_KIND_UNKNOWN: ServiceKind.ValueType  # 0
+SERVICE_KIND_SERVER: ServiceKind.ValueType  # 1
+"""They have stayed up, and take connections."""
+SERVICE_KIND_WORK: ServiceKind.ValueType  # 2
+"""They have completed, as those of a one-shot or a periodic service do."""
+Global___ServiceKind: _TypeAlias = ServiceKind  # noqa: Y015
+
 class _RolloutStage:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -2332,6 +2354,9 @@ class LastGoodRevision(_message.Message):
 
     SPEC_FIELD_NUMBER: _builtins.int
     VERIFIED_PLACEMENT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    kind: Global___ServiceKind.ValueType
+    """Decided when a newer revision arrives, since its update removes the tasks that show it."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec:
         """Absent: the service's current spec is the good one. Includes later scaling, metadata and placement."""
@@ -2345,10 +2370,11 @@ class LastGoodRevision(_message.Message):
         *,
         spec: _specs_pb2.ServiceSpec | None = ...,
         verified_placement: _specs_pb2.Placement | None = ...,
+        kind: Global___ServiceKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "verified_placement", b"verified_placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "verified_placement", b"verified_placement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "spec", b"spec", "verified_placement", b"verified_placement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

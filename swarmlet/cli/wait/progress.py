@@ -14,10 +14,7 @@ from swarmlet.cli.wait.services import PendingService, ServiceWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.client.client import Client
 from swarmlet.convergence.goal import Goal
-from swarmlet.convergence.results import (
-    ConvergenceStatus,
-    Slot,
-)
+from swarmlet.convergence.results import ConvergenceStatus, Slot
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.services.budget import describe_wait
 from swarmlet.rules.tasks.slot_tasks import Key
@@ -145,7 +142,7 @@ class OneService:
                 self._display.show("verify", "Service converged")
         elif not status.total:
             if status.is_over:
-                self._display.show("", _nothing_to_wait_for_text(status))
+                self._display.show("", f"Nothing to wait for: {status.note}")
         elif is_job(mode):
             draw_job(status, self._display)
             self._draw_tasks(status)
@@ -265,10 +262,6 @@ def _stopping_text(status: ConvergenceStatus) -> str:
     return f"waiting for {counted(count, 'task')} to stop" if count else "all tasks have stopped"
 
 
-def _nothing_to_wait_for_text(status: ConvergenceStatus) -> str:
-    return f"Nothing to wait for: {status.note}"
-
-
 def _stopped_update(status: ConvergenceStatus) -> str:
     """Returns "update held" or "update paused"."""
     return "update held" if status.service.update_status.state == pb.UPDATE_STATE_HELD else "update paused"
@@ -281,7 +274,7 @@ def _final_status(status: ConvergenceStatus) -> str:
     if schedule_of(status.service.spec.mode) is not None:
         return f"next run {_format_next_run(status.service)}"
     if not status.total:
-        return _stopping_text(status) if status.has_stopped_tasks else _nothing_to_wait_for_text(status)
+        return _stopping_text(status) if status.has_stopped_tasks else f"Nothing to wait for: {status.note}"
     if status.unplaced and not status.up:
         return "waiting"
     return "complete" if all(slot.is_done for slot in status.slots.values()) else "converged"

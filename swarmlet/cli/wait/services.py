@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.jobs import schedule_of
 from swarmlet.cli.wait.killed_tasks import KilledTasks
 from swarmlet.cli.wait.last_lines import last_lines
 from swarmlet.cli.wait.published_ports import PortWaiter, readiness_warnings
@@ -32,6 +33,7 @@ from swarmlet.convergence.results import (
 )
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.data.backup_coverage import inner_volumes
+from swarmlet.rules.tasks.task_changes import begins_run
 from swarmlet.rules.tasks.task_errors import format_failures
 
 SLOW_POLL_SECONDS = 0.02
@@ -201,7 +203,10 @@ class ServiceWaiter:
         if awaited is None or not awaited.is_followed:
             return
         if awaited.has_succeeded and awaited.outlook is not None and event.object.HasField("service"):
-            is_changed = event.object.service.spec_version != awaited.outlook.service.spec_version
+            before = awaited.outlook.service
+            # Held canaries may still fail, and their automatic rollback changes the service too.
+            is_changed = event.object.service.spec_version != before.spec_version
+            is_changed &= before.update_status.state != pb.UPDATE_STATE_HELD
             if is_changed or event.kind == pb.CHANGE_KIND_DELETE:
                 awaited.is_followed = False
                 return
@@ -278,6 +283,10 @@ class ServiceWaiter:
             warnings += (
                 f"Warning: an old task of {name} is still stopping" for name in status.still_stopping
             )
+            spec, previous_spec = status.service.spec, status.service.previous_spec
+            is_cron_update = awaited.is_changed and previous_spec.name and schedule_of(spec.mode)
+            if is_cron_update and begins_run(previous_spec, spec):
+                warnings.append(f"Not waiting for the run: see `swarmlet service ps {awaited.name}`")
             if status.outdated:
                 warnings.append(f"Warning: service {awaited.name}: {status.outdated}")
             if status.unplaced:

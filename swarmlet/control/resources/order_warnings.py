@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.placement.overlap import Act, allows_no_stop, why_never_overlaps, why_no_overlap
+from swarmlet.placement.overlap import Act, why_never_overlaps, why_no_overlap
 from swarmlet.rules.data.writers import rollout_configs, several_writers_setting, why_one_writer
+from swarmlet.rules.services.budget import allows_no_stop
 from swarmlet.store.tables import Tables
 
 

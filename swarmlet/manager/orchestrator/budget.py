@@ -16,15 +16,15 @@ from functools import cached_property
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.defaults import monitor_ns_of
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_ready, is_running, is_terminal, ready_since
 from swarmlet.manager.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
-from swarmlet.manager.orchestrator.tasks import is_over, time_of
+from swarmlet.manager.orchestrator.tasks import is_down, is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.services.budget import budget_group
-from swarmlet.rules.tasks.slot_tasks import ended_by_itself, slot_order
+from swarmlet.rules.tasks.slot_tasks import ended_by_itself, slot_order, waits_for_node
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.transaction import Transaction
@@ -112,7 +112,7 @@ class Budget:
 
     def _why_wait(self, task: pb.Task) -> pb.BudgetWait | None:
         """Returns why the budget forbids stopping the task now; None if the task may stop."""
-        if not self.is_set or not is_running(task) or _is_lost(self._view, task):
+        if not self.is_set or not is_running(task) or is_down(self._view.nodes.get(task.node_id)):
             return None
         if awaits_ports(task):
             # Like a task that has not passed its health check yet, this task has never counted as available.
@@ -191,7 +191,7 @@ class Budget:
         if running:
             return Missing(f"{name} has run for {format_duration(monitor_ns)}", _has_failed(tasks), True)
         desired = list(filter(is_desired, tasks))
-        needs_room = any(task.status.state < pb.TASK_STATE_ASSIGNED and task.status.err for task in desired)
+        needs_room = any(map(waits_for_node, desired))
         is_stalled = needs_room or not desired or _has_failed(tasks)
         return Missing(f"{name} is back", is_stalled, needs_room=needs_room)
 
@@ -215,7 +215,7 @@ def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
     service = tx.get(pb.Service, task.service_id)
     if service is None or not service.spec.HasField("disruption_budget"):
         return True
-    if not is_running(task) or _is_lost(tx.view, task):
+    if not is_running(task) or is_down(tx.view.nodes.get(task.node_id)):
         return True
     budget = Budget(tx.view, service, now)
     # The budget counts replicas as they were before this transaction, so it can allow only one stop in it.
@@ -246,15 +246,7 @@ def _monitor_ns(service: pb.Service) -> int:
     configs = [service.spec.update_config]
     if service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
         configs += [service.spec.rollback_config, service.previous_spec.update_config]
-    return max(
-        config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS for config in configs
-    )
-
-
-def _is_lost(view: Tables, task: pb.Task) -> bool:
-    """Whether the task's node is down or removed."""
-    node = view.nodes.get(task.node_id)
-    return node is None or node.status.state == pb.NODE_STATE_DOWN
+    return max(map(monitor_ns_of, configs))
 
 
 def _has_failed(tasks: Sequence[pb.Task]) -> bool:

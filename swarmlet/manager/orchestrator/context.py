@@ -7,9 +7,17 @@ from datetime import datetime, timedelta
 from functools import cached_property
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.defaults import UPDATE_MONITOR_NS, monitor_ns_of
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import awaits_ports, is_running, is_terminal, ready_since
+from swarmlet.api.taskstate import (
+    awaits_ports,
+    ended_at,
+    has_been_ready,
+    is_periodic,
+    is_running,
+    is_terminal,
+    ready_since,
+)
 from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
@@ -32,9 +40,10 @@ from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.services.revision import Revision, is_held_back
 from swarmlet.rules.services.spec_changes import update_config_of
-from swarmlet.rules.services.updates import last_good_spec
+from swarmlet.rules.services.updates import is_verified, last_good_spec
 from swarmlet.rules.tasks.placement_rules import PlacementRules
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order
+from swarmlet.rules.tasks.service_kind import has_stayed_up
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, is_done, slot_of
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 
@@ -71,11 +80,16 @@ class PlanContext:
         self.is_held_back = is_held_back(service)
         self.is_rolling = self.is_updating and not self.is_held_back
         """Whether the update will replace every outdated task."""
-        self.awaits_first_batch = (
-            self.is_updating and service.update_status.first_batch == pb.FIRST_BATCH_AWAITED
-        )
+        first_batch = service.update_status.first_batch if self.is_updating else pb.FIRST_BATCH_NOT_REQUIRED
+        self.awaits_first_batch = first_batch == pb.FIRST_BATCH_AWAITED
+        self.overlap_min = timedelta(0) if first_batch == pb.FIRST_BATCH_PASSED else SETTLE
+        """The least time that a new task runs beside the old one."""
         kind = "rollback" if is_rolling_back(service) else "update"
         self.update_config = update_config_of(service.spec, f"{kind}_config")
+        self.is_paced = self.awaits_first_batch or bool(first_batch and self.update_config.delay_ns)
+        """Whether slots of the last good revision wait for their turn, even if they do not serve."""
+        self.monitor = restart.timedelta_from_ns(monitor_ns_of(self.update_config))
+        """For how long after its start a task's failure counts as a failure of the update."""
         self.budget = Budget(view, service, now)
         self.takeovers_left = 0
         """How many more tasks may be stopped now because their successors are prepared."""
@@ -119,23 +133,35 @@ class PlanContext:
         """Whether the task runs the release of the service's last good revision."""
         return self._good_revision.is_same_release(task)
 
+    def is_done(self, task: pb.Task) -> bool:
+        """Whether the task has done its work. In the update of a server, an early exit with 0 is no success.
+
+        A service of unknown kind gets the same care while it has other replicas to lose.
+        """
+        service = self.service
+        is_on_trial = (self.is_updating or self.is_paused) and not is_verified(service)
+        is_on_trial &= self.update_config.failure_action != pb.FAILURE_ACTION_CONTINUE
+        if not (is_on_trial and is_done(task)) or service.dependencies.must_complete:
+            return is_done(task)
+        if has_been_ready(task) and ended_at(task) - time_of(ready_since(task)) > self.monitor:
+            return True
+        if service.last_good.kind != pb.SERVICE_KIND_UNKNOWN or is_periodic(task):
+            return service.last_good.kind != pb.SERVICE_KIND_SERVER
+        others = (other for other in self._good_tasks if slot_of(other) != slot_of(task))
+        return not any(has_stayed_up(service, other, self.now) for other in others)
+
     def has_old_secret(self, task: pb.Task) -> bool:
         """Whether the task uses a secret that is being replaced behind canaries: see `secret_rotation`."""
         rotated = self.service.gate.rotated_secrets
         return any(secret.secret_id in rotated for secret in task.spec.container_spec.secrets)
 
     def spares(self, task: pb.Task) -> bool:
-        """Whether an outdated task that does not serve keeps its revision until the first batch has passed.
+        """Whether an outdated task that does not serve keeps its revision until its turn comes.
 
         This applies to tasks of the last good revision, as long as that revision runs anywhere. It does not
         apply under a disruption budget, where a replica that keeps failing would block the update.
         """
-        return (
-            self.awaits_first_batch
-            and not self.budget.is_set
-            and self.is_good(task)
-            and self._good_revision_runs
-        )
+        return self.is_paced and not self.budget.is_set and self.is_good(task) and bool(self._good_tasks)
 
     def is_confirmed(self, task: pb.Task, plan: ReconcilePlan) -> bool:
         """Whether the task's node is in touch with this leader. Requeues the plan if it is not.
@@ -152,29 +178,13 @@ class PlanContext:
         return bool(why_no_overlap(self.view, self.service.spec, old, act, self.update_config.order))
 
     @property
-    def monitor(self) -> timedelta:
-        """For how long after its start a task's failure counts as a failure of the update."""
-        config = self.update_config
-        return restart.timedelta_from_ns(
-            config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS
-        )
-
-    @property
     def counts_all_crashes(self) -> bool:
         """Whether a new task's crash counts until the update ends, as it does with the default monitor time.
 
         Clients store the default whenever any other update setting is given, so a stored monitor time does
         not show that the user chose it.
         """
-        return self.monitor == restart.timedelta_from_ns(UPDATE_MONITOR_NS) and not is_rolling_back(
-            self.service
-        )
-
-    @property
-    def overlap_min(self) -> timedelta:
-        """The least time that a new task runs beside the old one; 0 once the update's first batch passed."""
-        has_passed = self.is_updating and self.service.update_status.first_batch == pb.FIRST_BATCH_PASSED
-        return timedelta(0) if has_passed else SETTLE
+        return monitor_ns_of(self.update_config) == UPDATE_MONITOR_NS and not is_rolling_back(self.service)
 
     @cached_property
     def fallback(self) -> pb.Task | None:
@@ -185,10 +195,10 @@ class PlanContext:
         return fallback_model(self.view, self.service)
 
     @cached_property
-    def _good_revision_runs(self) -> bool:
-        """Whether a task of the last good revision is running, on a node where the task can stay."""
+    def _good_tasks(self) -> list[pb.Task]:
+        """The running tasks of the last good revision that can stay on their nodes."""
         running = filter(is_running, self.view.tasks.find("service", self.service.id))
-        return any(self.is_viable(task) and self.is_good(task) for task in running)
+        return [task for task in running if self.is_viable(task) and self.is_good(task)]
 
     @cached_property
     def _good_revision(self) -> Revision:

@@ -15,7 +15,7 @@ from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import is_desired_up, is_running_healthy
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_for
 from swarmlet.manager.reconcile import edit
-from swarmlet.rules.tasks.slot_tasks import Key, is_given_up, slot_of
+from swarmlet.rules.tasks.slot_tasks import group_slots
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -67,13 +67,11 @@ def is_missing(view: Tables, service: pb.Service, has_reported: HasReported) -> 
     """Whether the service should have a running, healthy task, but has none."""
     if not is_global(service.spec.mode) and not service.spec.mode.replicated.replicas:
         return False
-    slots: dict[Key, list[pb.Task]] = {}
-    for task in view.tasks.find("service", service.id):
+    tasks = view.tasks.find("service", service.id)
+    for task in tasks:
         if is_running_healthy(task) and _fit(view, task) is not NodeFit.LOST and has_reported(task.node_id):
             return False
-        slots.setdefault(slot_of(task), []).append(task)
-    is_wanted = any(is_desired_up(task) for slot in slots.values() for task in slot)
-    return is_wanted or not any(map(is_given_up, slots.values()))
+    return any(map(is_desired_up, tasks)) or not any(slot.is_taken for slot in group_slots(tasks))
 
 
 def has_node(view: Tables, service: pb.Service) -> bool:

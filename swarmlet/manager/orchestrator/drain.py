@@ -22,12 +22,10 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_occupying, is_ready, is_running
 from swarmlet.manager.orchestrator.dependencies import all_needed_by
 from swarmlet.manager.orchestrator.replacement import LEAVE_WAIT_MAX
-from swarmlet.manager.orchestrator.slot_updates import waits_for_node
-from swarmlet.manager.orchestrator.tasks import awaits_turn, is_drained, is_over
+from swarmlet.manager.orchestrator.tasks import awaits_turn, has_elapsed, is_drained
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
-from swarmlet.rules.nodes.availability import availability_for
-from swarmlet.rules.nodes.departure import EVACUATE_SECONDS, is_shutting_down
-from swarmlet.rules.tasks.slot_tasks import grace_of, is_awaited, slot_order
+from swarmlet.rules.nodes.departure import EVACUATE_SECONDS, is_shutting_down, takes_tasks
+from swarmlet.rules.tasks.slot_tasks import grace_of, is_awaited, slot_order, waits_for_node
 from swarmlet.rules.tasks.waits import is_stopping, waits_for_busy_node
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
@@ -278,10 +276,7 @@ class _NodeDrain:
 
     def _lasts(self, began: datetime, duration: timedelta) -> bool:
         """Whether a wait still lasts. If so, requeues the plan for its end."""
-        if is_over(began + duration, duration, self._now):
-            return False
-        self._plan.requeue_at(began + duration)
-        return True
+        return not has_elapsed(began, duration, self._now, self._plan)
 
     def _mark(self, task: pb.Task, drain: pb.TaskDrain) -> None:
         self._plan.edits.append(_merge(task.id, drain))
@@ -289,14 +284,8 @@ class _NodeDrain:
 
 def _pace(view: Tables) -> int:
     """Returns how many tasks may leave a node at a time."""
-    processors = 0
-    for node in view.nodes:
-        is_active = availability_for(node, pb.EndpointSpec()) == pb.NODE_AVAILABILITY_ACTIVE
-        if is_active and node.status.state == pb.NODE_STATE_READY and not is_shutting_down(node):
-            processors += _processors(node)
-        if processors >= MOVES_MAX:
-            return MOVES_MAX
-    return max(processors, MOVES_MIN)
+    processors = sum(map(_processors, filter(takes_tasks, view.nodes)))
+    return max(MOVES_MIN, min(processors, MOVES_MAX))
 
 
 def _processors(node: pb.Node) -> int:

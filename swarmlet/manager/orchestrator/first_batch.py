@@ -11,10 +11,10 @@ from datetime import timedelta
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_ready
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.slot_updates import SlotUpdate, ended_before_update, waits_for_node
-from swarmlet.manager.orchestrator.tasks import is_over
+from swarmlet.manager.orchestrator.slot_updates import SlotUpdate, ended_before_update
+from swarmlet.manager.orchestrator.tasks import has_elapsed
 from swarmlet.manager.reconcile import ReconcilePlan
-from swarmlet.rules.tasks.slot_tasks import Progress, ended_by_itself, is_done, reached_running_at
+from swarmlet.rules.tasks.slot_tasks import Progress, ended_by_itself, reached_running_at, waits_for_node
 
 WAIT_MAX = timedelta(seconds=10)
 """The first batch has to stay up for the monitor time, but at most for this long."""
@@ -45,19 +45,15 @@ def has_passed(context: PlanContext, slot: SlotUpdate, plan: ReconcilePlan) -> b
 
 def has_stayed_up(context: PlanContext, task: pb.Task, duration: timedelta, plan: ReconcilePlan) -> bool:
     """Whether the task was ready for the duration, or has completed. Requeues if it is too early."""
-    if is_done(task):
+    if context.is_done(task):
         return True
     since = reached_running_at(task)
     if since is None:
         return False
     if ended_by_itself(task):
         return ended_at(task) - since > duration
-    if not (is_ready(task) and context.is_viable(task)):
-        return False
-    if not is_over(since + duration, duration, context.now):
-        plan.requeue_at(since + duration)
-        return False
-    return context.is_confirmed(task, plan)
+    is_serving = is_ready(task) and context.is_viable(task)
+    return is_serving and has_elapsed(since, duration, context.now, plan) and context.is_confirmed(task, plan)
 
 
 def _has_started(slot: SlotUpdate) -> bool:

@@ -2,7 +2,7 @@
 
 The gate is stored in the service, so a new leader continues at the same point. The gate reviews every change
 of the spec, whoever made it, and no task is created from an unreviewed spec. Until the release, tasks other
-than canaries keep their revision, and added tasks get the *stable* revision, which ran before the rollout.
+than canaries keep their revision, and added tasks get the *stable* revision, which is the last good one.
 `pre_start` and `rollout` plan the two stages.
 """
 
@@ -12,19 +12,13 @@ from copy import deepcopy
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.api.taskstate import is_desired_up
 from swarmlet.api.updatestate import UNFINISHED
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import task_model, time_of, unchanged_service
 from swarmlet.manager.reconcile import edit
 from swarmlet.rules.services import updates
-from swarmlet.rules.services.revision import (
-    Revision,
-    has_gates,
-    is_held_back,
-    is_unseen,
-    revision_digest,
-)
+from swarmlet.rules.services.revision import Revision, has_gates, is_held_back, is_unseen, revision_digest
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.updates import after_event
@@ -66,12 +60,12 @@ def review(tx: Transaction, service_id: str, now: datetime) -> None:
     changed = deepcopy(service)
     changed.gate.spec_version.CopyFrom(service.spec_version)
     if not has_gates(service.spec):
-        changed = after_event(tx.view, changed, updates.Promoted(), now)
+        changed = after_event(tx.view, changed, updates.Promoted(resumes=False), now)
         changed.ClearField("gate")
     elif (digest := revision_digest(service.spec)) != service.gate.digest:
         changed = _begin(tx.view, changed, digest, now)
     elif service.gate.stage == pb.ROLLOUT_STAGE_CANARY and not service.spec.canary.tasks:
-        changed = after_event(tx.view, changed, updates.Promoted(), now)
+        changed = after_event(tx.view, changed, updates.Promoted(resumes=False), now)
     if is_held_back(changed) and changed.update_status.state not in UNFINISHED:
         changed = after_event(tx.view, changed, updates.Started(), now)
     tx.update(changed)
@@ -90,11 +84,6 @@ def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> p
     if not is_held_back(service):
         if (stable := _stable_of(view, service)) is not None:
             gate.stable.CopyFrom(stable)
-            # For `has_stale_gateway`.
-            for network in filter(
-                None, (view.networks.get(config.target) for config in stable.spec.networks)
-            ):
-                gate.stable.networks_attachments.add().network.spec.internal_only = network.spec.internal_only
         gate.stable_digest = gate.digest
     gate.digest = digest
     gate.ClearField("step")
@@ -111,53 +100,29 @@ def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> p
 
 
 def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
-    """Returns a model task of the revision from before the rollout; None if there is none.
-
-    That is the revision that a rollback returns to, unless the tasks have another.
-    """
-    previous = service.previous_spec
-    tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
-    if not tasks:
-        has_not_passed = previous.pre_start.steps and not service.gate.digest
-        if not service.HasField("previous_spec") or has_not_passed:
-            return None
-        return task_model(view, previous, max(service.spec_version.index - 1, 1))
-    revision = Revision(service, view.nodes.get)
-    best = max(
-        tasks,
-        key=lambda task: (
-            revision.is_outdated(task),
-            task.spec.container_spec == previous.task_template.container_spec,
-            is_running(task),
-            -task.spec_version.index,
-        ),
-    )
-    return pb.Task(
-        spec=best.spec, spec_version=best.spec_version, endpoint=pb.Endpoint(spec=best.endpoint.spec)
-    )
+    """Returns a model task of the last good revision; None if no revision has passed the gate yet."""
+    spec = updates.last_good_spec(service)
+    if service.HasField("previous_spec") and not service.HasField("last_good"):
+        spec = service.previous_spec
+    has_passed = service.HasField("previous_spec") and (service.gate.digest or not spec.pre_start.steps)
+    if not (has_passed or any(map(is_desired_up, view.tasks.find("service", service.id)))):
+        return None
+    stable = task_model(view, spec, max(service.spec_version.index - 1, 1))
+    # For `has_stale_gateway`.
+    for network in filter(None, (view.networks.get(config.target) for config in stable.spec.networks)):
+        stable.networks_attachments.add().network.spec.internal_only = network.spec.internal_only
+    return stable
 
 
 def after_pre_start(view: Tables, service: pb.Service, now: datetime) -> pb.Service:
     """Returns a copy of the service at the rollout stage after `pre_start`: canaries, or else released."""
     if not service.gate.HasField("stable"):
         service = after_event(view, service, updates.FirstDeploymentPassed(), now)
-    elif _needs_canaries(view, service):
+    elif service.spec.canary.tasks and Revision(service, view.nodes.get).is_outdated(service.gate.stable):
         at_canaries = deepcopy(service)
         at_canaries.gate.stage = pb.ROLLOUT_STAGE_CANARY
         return at_canaries
     return after_event(view, service, updates.Promoted(), now)
-
-
-def _needs_canaries(view: Tables, service: pb.Service) -> bool:
-    """Whether the service has canaries, and its new revision replaces tasks without being known to work.
-
-    A return to the last good revision needs none. They would keep the other replicas on an unproven one.
-    """
-    stable = service.gate.stable
-    is_last_good = service.HasField("last_good") and updates.is_verified(service)
-    if is_last_good and stable.spec.container_spec != service.spec.task_template.container_spec:
-        return False
-    return bool(service.spec.canary.tasks) and Revision(service, view.nodes.get).is_outdated(stable)
 
 
 @edit

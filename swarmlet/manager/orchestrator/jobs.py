@@ -28,7 +28,8 @@ from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchange
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
-from swarmlet.rules.tasks.slot_tasks import is_given_up, may_follow
+from swarmlet.rules.nodes.global_nodes import has_matching_node
+from swarmlet.rules.tasks.slot_tasks import is_given_up, may_follow, waits_for_node
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -100,10 +101,8 @@ def _awaits_nodes(context: PlanContext) -> bool:
 
     It does not while schedules are paused, or while the job is stopped by a constraint that no node meets.
     """
-    if not context.is_global or are_paused(context.view):
-        return False
-    constraints = context.service.spec.task_template.placement.constraints
-    return any(node_matches(constraints, node) for node in context.view.nodes)
+    is_due = context.is_global and not are_paused(context.view)
+    return is_due and has_matching_node(context.service.spec, context.view.nodes)
 
 
 def _plan_slot(
@@ -123,7 +122,8 @@ def _plan_slot(
     task = desired[0]
     completions = context.service.spec.mode.replicated_job.total_completions
     is_surplus = not context.is_global and len(run.done) + len(run.at_work) >= completions
-    if is_surplus and task.status.state != pb.TASK_STATE_RUNNING:
+    is_at_work = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_RUNNING
+    if is_surplus and not is_at_work:
         # A scheduled run continues through scaling down. Its running tasks may finish, but no others start.
         plan.edits.append(stop(task.id, context.now))
         return
@@ -131,15 +131,12 @@ def _plan_slot(
     if is_unreachable and context.is_global and may_follow(task, slot.tasks):
         # A global task cannot move, and the next run need not wait for a node that may never return.
         return
-    has_no_capacity = (
-        context.is_global and task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
-    )
     # The next run need not wait for a node that cannot run this task.
-    (run.given_up if has_no_capacity else run.at_work).add(key)
+    (run.given_up if context.is_global and waits_for_node(task) else run.at_work).add(key)
     if is_unreachable and not may_follow(task, slot.tasks):
         # The unreachable task may still complete, and must not be started again.
         return
-    if not slot.current and task.status.state < pb.TASK_STATE_RUNNING:
+    if not slot.current and task.status.state < pb.TASK_STATE_STARTING:
         # A run continues through an update, which may however fix what keeps a task from starting.
         plan.edits.append(replace(context, task))
         return

@@ -5,6 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 
 from swarmlet.api import pb
+from swarmlet.api.updatestate import PAUSED
 from swarmlet.control.resources.revisions import (
     network_names,
     rejoin_networks,
@@ -24,13 +25,13 @@ def fallback_model(view: Tables, service: pb.Service) -> pb.Task | None:
     """Returns a template task of an earlier revision for added replicas; None if they get the current one.
 
     While a rollout is at its `pre_start` steps or canaries, that is the revision from before the rollout.
-    While an update is paused, it is the last good revision, if that can still run.
+    While an update or a rollback is paused, it is the last good revision, if that can still run.
     """
     if is_held_back(service):
         stable = deepcopy(service.gate.stable)
         PlacementRules(service, view.nodes.get).apply(stable)
         return stable
-    if service.update_status.state != pb.UPDATE_STATE_PAUSED or is_verified(service):
+    if service.update_status.state not in PAUSED or is_verified(service):
         return None
     spec, obstacle = prepare_earlier_spec(view, service, last_good_spec(service))
     return None if obstacle else task_model(view, spec, spec_version=1)

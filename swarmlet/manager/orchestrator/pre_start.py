@@ -8,7 +8,6 @@ not retried until a user deploys again, unless its node has rejected it and anot
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
@@ -18,13 +17,14 @@ from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.gate import after_pre_start
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.slot_updates import NO_NODE_MAX
-from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchanged_service
+from swarmlet.manager.orchestrator.tasks import has_elapsed, stop, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import fail_update
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.privileges import spec_refusal
+from swarmlet.rules.tasks.slot_tasks import waits_for_node
 from swarmlet.rules.tasks.stop_settings import stopped_until
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.one_off import one_off_task, override, place
@@ -86,24 +86,16 @@ def _watch(context: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> N
         plan.edits.append(
             _fail(context, reason + where, status.output, is_rejected=status.state == pb.TASK_STATE_REJECTED)
         )
-    elif status.state < pb.TASK_STATE_ASSIGNED and status.err:
-        if _has_passed(context, time_of(task.created_at), NO_NODE_MAX, plan):
+    elif waits_for_node(task):
+        if has_elapsed(time_of(task.created_at), NO_NODE_MAX, context.now, plan):
             plan.edits.append(_fail(context, status.err, has_no_node=True))
     elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_past_grace(context, task.node_id, plan):
         plan.edits.append(_fail(context, f"it {_unknown(context, task)}"))
-    elif is_to_run(task.desired_state) and _has_passed(
-        context, time_of(since), timedelta_from_ns(limit_ns), plan
+    elif is_to_run(task.desired_state) and has_elapsed(
+        time_of(since), timedelta_from_ns(limit_ns), context.now, plan
     ):
         # The step is failed only after its task has stopped, when the agent reports the task's output.
         plan.edits.append(stop(task.id, context.now))
-
-
-def _has_passed(context: PlanContext, since: datetime, duration: timedelta, plan: ReconcilePlan) -> bool:
-    """Whether `duration` has elapsed after `since`. If not, requeues the plan for that time."""
-    if is_over(since + duration, duration, context.now):
-        return True
-    plan.requeue_at(since + duration)
-    return False
 
 
 def _is_down_past_grace(context: PlanContext, node_id: str, plan: ReconcilePlan) -> bool:
@@ -114,7 +106,7 @@ def _is_down_past_grace(context: PlanContext, node_id: str, plan: ReconcilePlan)
     node = context.view.nodes.get(node_id)
     if node is None or node.status.state != pb.NODE_STATE_DOWN:
         return False
-    return _has_passed(context, context.clock.time_of(node, node.updated_at), NO_NODE_MAX, plan)
+    return has_elapsed(context.clock.time_of(node, node.updated_at), NO_NODE_MAX, context.now, plan)
 
 
 def _unknown(context: PlanContext, task: pb.Task) -> str:

@@ -23,7 +23,7 @@ from swarmlet.api.jobs import runs_of
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import has_completed, has_run, is_desired_up, is_terminal, needs_no_service
 from swarmlet.api.updatestate import PAUSED, UPDATING
-from swarmlet.manager.orchestrator.tasks import shut_down, was_assigned
+from swarmlet.manager.orchestrator.tasks import is_down, shut_down, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
@@ -65,7 +65,7 @@ class Reaper:
                     yield ("node", task.node_id)
             case pb.Service() as service if new is None or _update_ended(old, service) or _is_stopped(old):
                 yield ("service", service.id)
-            case pb.Node() as node if _is_lost(old) or _is_lost(new):
+            case pb.Node() as node if is_down(old) or is_down(new):
                 yield ("node", node.id)
             case pb.Cluster() if change.differs(lambda cluster: cluster.spec.orchestration):
                 yield ("service", "")
@@ -74,9 +74,7 @@ class Reaper:
         """Yields the key of every slot, and ("node", id) for each down or removed node that has tasks."""
         yield from _all_slots(view)
         yield from (
-            ("node", node_id)
-            for node_id in view.tasks.index_keys("node")
-            if _is_lost(view.nodes.get(node_id))
+            ("node", node_id) for node_id in view.tasks.index_keys("node") if is_down(view.nodes.get(node_id))
         )
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
@@ -94,14 +92,14 @@ class Reaper:
     def _plan_node(self, view: Tables, node_id: str, now: datetime) -> ReconcilePlan:
         """Plans to orphan the tasks of a node that was removed, or has been down for ORPHANED_AFTER."""
         node = view.nodes.get(node_id)
-        if node is None or not _is_lost(node):
+        if node is None or not is_down(node):
             self._down_since.pop(node_id, None)
         else:
             steady = ClockSteps(view).steady(now)
             until = self._down_since.setdefault(node_id, steady) + ORPHANED_AFTER
             if steady < until:
                 return ReconcilePlan(requeue=now + (until - steady))
-        tasks = view.tasks.find("node", node_id) if _is_lost(node) else []
+        tasks = view.tasks.find("node", node_id) if is_down(node) else []
         # A task that nothing has replaced waits for its node however long that takes.
         lost = (task for task in tasks if node is None or not (task.may_return or guarded_share(view, task)))
         return ReconcilePlan([_orphan(task.id, now) for task in lost if not is_terminal(task.status.state)])
@@ -109,11 +107,6 @@ class Reaper:
 
 def _all_slots(view: Tables) -> list[SlotKey]:
     return [*view.tasks.index_keys("slot"), *view.tasks.index_keys("archived")]
-
-
-def _is_lost(node: object) -> bool:
-    """Whether the node is down, or gone."""
-    return not isinstance(node, pb.Node) or node.status.state == pb.NODE_STATE_DOWN
 
 
 def _is_stopped(service: object) -> bool:
@@ -288,7 +281,7 @@ def _orphan(tx: Transaction, task_id: str, now: datetime) -> None:
     if task is None or is_terminal(task.status.state):
         return
     node = tx.get(pb.Node, task.node_id)
-    if not _is_lost(node):
+    if not is_down(node):
         return
     with tx.edit(task) as changed:
         if node is None:

@@ -16,7 +16,7 @@ from swarmlet.api.taskstate import is_starting, is_unhealthy, ready_since
 from swarmlet.manager.allocator.requirements import is_allocated, lacks_further_network
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
-from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, time_of
+from swarmlet.manager.orchestrator.tasks import NodeFit, has_elapsed, is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, ended_by_itself, successors_of
@@ -56,7 +56,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
         replaced = list(filter(context.has_old_secret, slot.outdated)) if current else []
     new, *others = current or slot.outdated
     serving = [task for task in replaced if context.is_up(task)]
-    if slot.current or not context.is_rolling or context.awaits_first_batch:
+    if slot.current or not context.is_rolling or context.is_paced:
         # Otherwise the update is about to create the slot's new task, and one old task suffices until then.
         serving += (task for task in (*others, *replaced) if context.serves_while_leaving(task))
     old = next(iter(serving), None)
@@ -75,7 +75,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
 def _has_taken_over(context: PlanContext, task: pb.Task) -> bool:
     """Whether a new task has finished starting and is healthy, or has completed for good."""
     serves = not is_starting(task) and not is_unhealthy(task) and context.is_viable(task)
-    return serves or restart.is_finally_complete(task)
+    return serves or context.is_done(task)
 
 
 def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
@@ -84,7 +84,7 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
     If the old task is to stop so that a prepared task can start, this decrements `context.takeovers_left`,
     the number of such stops that the update's parallelism still allows.
     """
-    if restart.is_finally_complete(new):
+    if context.is_done(new):
         return False
     is_leaving = context.node_fit(old) is NodeFit.LEAVING
     if is_leaving and context.serves_while_leaving(new):
@@ -104,10 +104,8 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
         overlap = (
             max(context.overlap_min, min(context.monitor, OVERLAP_MAX)) if context.is_updating else SETTLE
         )
-        until = time_of(ready_since(new)) + overlap
-        if is_over(until, overlap, context.now):
+        if has_elapsed(time_of(ready_since(new)), overlap, context.now, plan):
             return context.awaits_first_batch and not context.is_confirmed(new, plan)
-        plan.requeue_at(until)
         return True
     if is_leaving:
         return _may_leave_later(context, new, plan)
@@ -137,13 +135,9 @@ def _may_leave_later(context: PlanContext, new: pb.Task, plan: ReconcilePlan) ->
     False if no node was found for `new`, or LEAVE_WAIT_MAX after `new` was created. Requeues the plan for
     that deadline.
     """
-    until = time_of(new.created_at) + LEAVE_WAIT_MAX
-    if is_over(until, LEAVE_WAIT_MAX, context.now):
-        return False
-    plan.requeue_at(until)
     # A drained node is emptied even if no other node can run its tasks.
     has_no_node = new.status.state == pb.TASK_STATE_PENDING and new.status.err
-    return not has_no_node
+    return not (has_elapsed(time_of(new.created_at), LEAVE_WAIT_MAX, context.now, plan) or has_no_node)
 
 
 def _is_overdue(context: PlanContext, old: pb.Task) -> bool:
@@ -174,7 +168,9 @@ def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
     new = next(iter(slot.current or slot.outdated), None)
     if new is None or any(context.is_up(task) for task in slot.outdated if task is not new):
         return False
-    return bool(new.takes_place_of) and _is_prepared(context, new) and is_starting(new)
+    # A task that was not ready in time has failed, although it keeps running.
+    is_on_its_way = is_starting(new) and not new.status.not_ready.is_overdue
+    return bool(new.takes_place_of) and _is_prepared(context, new) and is_on_its_way
 
 
 def handover_of(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> Handover:

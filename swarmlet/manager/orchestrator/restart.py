@@ -66,9 +66,3 @@ def retry_at(ended: pb.Task, now: datetime) -> datetime | None:
         return now
     delay = delay_before(restarts_after(ended), ended.spec.restart_policy)
     return now if is_over(ended_at(ended) + delay, delay, now) else ended_at(ended) + delay
-
-
-def is_finally_complete(task: pb.Task) -> bool:
-    """Whether the task has completed, and its restart policy does not restart it after a success."""
-    condition = task.spec.restart_policy.condition
-    return task.status.state == pb.TASK_STATE_COMPLETE and condition != pb.RESTART_CONDITION_ANY

@@ -24,18 +24,8 @@ from swarmlet.manager.orchestrator.replacement import Handover, handover_of
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
 from swarmlet.manager.orchestrator.slot import replace, retire
-from swarmlet.manager.orchestrator.slot_updates import (
-    SlotUpdate,
-    classify_slot,
-    is_of_update,
-    no_node_until,
-    waits_for_node,
-)
-from swarmlet.manager.orchestrator.tasks import (
-    CLOCK_SLACK,
-    is_over,
-    time_of,
-)
+from swarmlet.manager.orchestrator.slot_updates import SlotUpdate, classify_slot, is_of_update, no_node_until
+from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, has_elapsed, is_over, time_of
 from swarmlet.manager.orchestrator.update_events import fail_update, send_event
 from swarmlet.manager.reconcile import Edit, ReconcilePlan
 from swarmlet.rules.nodes.constraints import node_matches
@@ -48,6 +38,7 @@ from swarmlet.rules.tasks.slot_tasks import (
     age_order,
     is_done,
     reached_running_at,
+    waits_for_node,
 )
 from swarmlet.rules.tasks.task_errors import name_with_node
 
@@ -235,6 +226,9 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
     config = context.update_config
     delay = timedelta_from_ns(config.delay_ns)
     busy = 0
+    for slot in () if context.awaits_first_batch else slots:
+        if slot.progress is Progress.IDLE and context.spares(slot.task):
+            slot.progress = Progress.OUTDATED
     waiting = [slot for slot in slots if slot.progress is Progress.OUTDATED]
     # Tasks of a superseded release, and unready ones, are replaced before those that are known to work.
     # Among equals, those come first that a drain would replace anyway.
@@ -243,26 +237,22 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
     )
     for slot in slots:
         pause = max(delay, context.overlap_min) if slot.replaced else delay
-        if (
-            slot.slot.current
-            and waits_for_node(slot.task)
-            and no_node_until(context, slot.task) > context.now
-        ):
-            plan.requeue_at(no_node_until(context, slot.task))
+        replaced_at = slot.reached_at if slot.is_replaced else None
+        is_unplaced = slot.slot.current and waits_for_node(slot.task)
+        if is_unplaced and (until := no_node_until(context, slot.task)) > context.now:
+            plan.requeue_at(until)
         if slot.progress is Progress.IDLE:
             busy += 1
             # The slot's task may still be running, on a node that it has to leave.
             overlaps = handover_of(context, slot.task, slot.slot) is Handover.WHEN_READY
             if overlaps or context.budget.allows(slot.task):
                 plan.edits.append(_replace(context, slot))
-        elif slot.progress is Progress.CHANGING or _awaits_readiness(slot):
-            busy += 1
         elif (
-            slot.is_replaced and slot.reached_at and not is_over(slot.reached_at + pause, pause, context.now)
+            slot.progress is Progress.CHANGING
+            or _awaits_readiness(slot)
+            or (replaced_at and not has_elapsed(replaced_at, pause, context.now, plan))
+            or (slot.replaced and not context.budget.allows(slot.replaced))
         ):
-            busy += 1
-            plan.requeue_at(slot.reached_at + pause)
-        elif slot.replaced and not context.budget.allows(slot.replaced):
             busy += 1
         elif slot.replaced and waiting:
             # If no other slot waits for its turn, the old task stays longer: see `replacement.OVERLAP_MAX`.
@@ -317,9 +307,7 @@ def _is_monitor_over(context: PlanContext, slots: list[SlotUpdate], plan: Reconc
         # Scaling has left only slots that began with the new revision, or restarts have filled their history.
         watched = [slot for slot in slots if is_of_update(context, slot.task)]
     done_at = max((slot.reached_at for slot in watched if slot.reached_at), default=None)
-    monitor = context.monitor
-    if done_at is not None and not is_over(done_at + monitor, monitor, context.now):
-        plan.requeue_at(done_at + monitor)
+    if done_at is not None and not has_elapsed(done_at, context.monitor, context.now, plan):
         return False
     if any(map(_awaits_readiness, watched)):
         return False
@@ -356,7 +344,8 @@ def _reason(context: PlanContext, failed: pb.Task) -> str:
     if failed.started_without:
         name = f"{name}, which was started while {failed.started_without} was missing"
     if failed.status.state == pb.TASK_STATE_COMPLETE:
-        return f"{name}: ended after its start, with exit code 0"
+        hint = ". If it is meant to end, use --update-failure-action continue" if is_done(failed) else ""
+        return f"{name}: ended after its start, with exit code 0{hint}"
     status = failed.status
     error = status.err or status.health_error or status.not_ready.reason
     return f"{name}: {error.strip().rstrip('.') or 'failed without a reason'}"

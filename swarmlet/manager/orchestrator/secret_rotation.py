@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from itertools import islice
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import awaits_ports, is_unhealthy, ready_since
+from swarmlet.api.taskstate import awaits_ports, is_running_healthy, ready_since
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.slot import numbered_model, replace
 from swarmlet.manager.orchestrator.slot_updates import fails_update, lacks_node_anyway
-from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
+from swarmlet.manager.orchestrator.tasks import has_elapsed, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import send_event
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.services import updates
@@ -46,11 +46,9 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
             waiting.append(slot)
         elif lacks_node_anyway(context, SlotTasks(slot.tasks, context.has_old_secret)):
             continue
-        elif task.status.state != pb.TASK_STATE_RUNNING or awaits_ports(task) or is_unhealthy(task):
-            busy += 1
-        elif not is_over(time_of(ready_since(task)) + pause, pause, context.now):
-            busy += 1
-            plan.requeue_at(time_of(ready_since(task)) + pause)
+        else:
+            is_up = is_running_healthy(task) and not awaits_ports(task)
+            busy += not (is_up and has_elapsed(time_of(ready_since(task)), pause, context.now, plan))
     # Tasks that can no longer run with the old secret are replaced first.
     waiting.sort(key=lambda slot: context.is_up(slot.outdated[0]))
     allowed = (

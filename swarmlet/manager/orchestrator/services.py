@@ -23,13 +23,11 @@ from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.scale_down import surplus_slots
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
-from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop, was_assigned
+from swarmlet.manager.orchestrator.tasks import mode_of, stop, was_assigned
 from swarmlet.manager.reconcile import Key, ReconcilePlan
-from swarmlet.rules.nodes.availability import availability_for
-from swarmlet.rules.nodes.constraints import node_matches
-from swarmlet.rules.routes.router import why_no_routes
+from swarmlet.rules.nodes.global_nodes import is_paused_for, may_stay
 from swarmlet.rules.services.revision import is_held_back, is_unseen
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, is_given_up, last_task
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, is_given_up, last_task, may_follow
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.watch import ObjectChange
 
@@ -267,6 +265,11 @@ def _slot_of_node(
         remove_all(context, tasks, plan)
         return None
     if not _may_run_on(context, node, tasks):
+        able = (task for task in tasks if is_desired_up(task) and context.is_viable(task))
+        if any(not (context.is_drained(task) or may_follow(task, tasks)) for task in able):
+            # Like scaling down, new constraints free the slot. Otherwise it could never run again.
+            remove_all(context, tasks, plan)
+            return None
         # On a drained node, a running task is viable until its turn comes.
         leaving = (task for task in tasks if not (context.is_drained(task) and context.is_viable(task)))
         plan.edits.extend(retire(context, task) for task in leaving if is_desired_up(task))
@@ -274,7 +277,7 @@ def _slot_of_node(
     if any(task.may_return for task in tasks):
         # The node is back, and `manager.returning_tasks` is about to decide whether to reinstate its task.
         return None
-    if availability_for(node, context.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
+    if is_paused_for(context.service.spec, node):
         if _is_amid_takeover(context, tasks):
             plan_slot(context, sort_slot(context, tasks), plan)
         elif tasks:
@@ -305,17 +308,10 @@ def _is_amid_takeover(context: PlanContext, tasks: list[pb.Task]) -> bool:
 
 def _may_run_on(context: PlanContext, node: pb.Node, tasks: list[pb.Task]) -> bool:
     """Whether the node is eligible for the global service; `tasks` are the service's tasks there."""
-    endpoint, spec = context.service.spec.endpoint_spec, context.service.spec.task_template
-    if context.fallback is not None and not any(
-        is_desired_up(task) and not context.revision.is_outdated(task) for task in tasks
-    ):
-        spec = context.fallback.spec
-    return (
-        node.status.state != pb.NODE_STATE_DOWN
-        and not is_drained(node, endpoint)
-        and not (endpoint.is_router and why_no_routes(node))
-        and node_matches(spec.placement.constraints, node)
-    )
+    is_updated = (is_desired_up(task) and not context.revision.is_outdated(task) for task in tasks)
+    if context.fallback is not None and not any(is_updated):
+        return may_stay(context.service.spec, node, context.fallback.spec.placement)
+    return may_stay(context.service.spec, node)
 
 
 REPLICATED = ServiceController(

@@ -35,6 +35,7 @@ from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.placement.overlap import STAND_IN_DELAY, exclude_each_other, guarded_share
 from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.services.updates import is_verified
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, may_follow, successors_of
 from swarmlet.rules.tasks.stop_settings import grace_period_ns, stopped_until
 from swarmlet.store.store import Transaction
@@ -304,12 +305,11 @@ def replace(
         if is_canary and context.clock.service(service).gate != context.service.gate:
             return
         keep_revision = not is_canary and Revision(service, tx.view.nodes.get).is_outdated(current)
-    elif context.service.update_status.state == pb.UPDATE_STATE_PAUSED and context.revision.is_outdated(
-        current
-    ):
-        # A paused rollback is excluded: its outdated tasks have the revision that had to be rolled back.
-        keep_revision = True
-        if like is None and context.fallback is not None and context.is_good(current):
+    elif context.is_paused and context.revision.is_outdated(current):
+        is_good = context.is_good(current) and not is_verified(context.service)
+        # The other outdated tasks of a paused rollback have the revision that had to be rolled back.
+        keep_revision |= is_good or context.service.update_status.state == pb.UPDATE_STATE_PAUSED
+        if like is None and context.fallback is not None and is_good:
             # Unlike the old task, the fallback has the placement rules that were changed during the update.
             like = numbered_model(context.fallback, service, [current])
     if is_desired_up(old):

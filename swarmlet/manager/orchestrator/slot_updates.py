@@ -6,24 +6,11 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import (
-    ended_at,
-    has_been_ready,
-    is_periodic_run,
-    is_ready,
-    is_terminal,
-    ready_since,
-)
+from swarmlet.api.taskstate import ended_at, has_been_ready, is_ready, is_terminal, ready_since
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.restart import is_finally_complete
+from swarmlet.manager.orchestrator.restart import start_is_due
 from swarmlet.manager.orchestrator.stand_ins import absent_tasks
-from swarmlet.manager.orchestrator.tasks import (
-    CLOCK_SLACK,
-    NodeFit,
-    is_over,
-    time_of,
-    was_assigned,
-)
+from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, NodeFit, is_over, time_of, was_assigned
 from swarmlet.placement.overlap import STAND_IN_DELAY
 from swarmlet.rules.services.readiness import is_overdue
 from swarmlet.rules.tasks.slot_tasks import (
@@ -32,6 +19,7 @@ from swarmlet.rules.tasks.slot_tasks import (
     ended_by_itself,
     has_failed,
     reached_running_at,
+    waits_for_node,
 )
 from swarmlet.rules.tasks.waits import NO_NODE_SECONDS
 
@@ -62,50 +50,49 @@ class SlotUpdate:
 
 def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
     """Returns the slot's progress in the update, with when a new task was ready and which has failed."""
-    recent, serving = slot.recent, slot.attempts(context.is_viable)
-    reached_earlier = [
-        at
-        for task in serving
-        if ended_before_update(context, task) and (at := reached_running_at(task)) is not None
-    ]
-    reached_in_update = [
-        at
-        for task in serving
-        if not ended_before_update(context, task) and (at := reached_running_at(task)) is not None
-    ]
-    reached_in_update += (no_node_until(context, task) for task in recent if _has_no_node(context, task))
-    reached = reached_in_update or reached_earlier
-    is_displaced = lacks_node_anyway(context, slot)
-    failures = (
-        task
-        for task in recent
-        if is_of_update(context, task)
-        and (fails_update(context, task) or (not is_displaced and _has_no_node(context, task)))
-    )
-    failed = next(failures, None)
+    is_displaced, newest = lacks_node_anyway(context, slot), slot.newest
+    unplaced = [] if is_displaced else [task for task in slot.recent if _has_no_node(context, task)]
+    own = (task for task in slot.recent if is_of_update(context, task))
+    failed = next((task for task in own if task in unplaced or fails_update(context, task)), None)
+    if is_displaced:
+        return SlotUpdate(slot, Progress.DONE, slot.current[0], failed=failed, has_no_capacity=True)
     if slot.current:
-        new = slot.current[0]
-        if is_displaced:
-            return SlotUpdate(slot, Progress.DONE, new, failed=failed, has_no_capacity=True)
-        is_tried_again = slot.is_replaced and bool(reached_earlier) and not reached_in_update
-        progress = Progress.DONE if reached else slot.progress(context.is_viable)
-        if is_tried_again and any(map(context.is_up, slot.outdated)):
-            # The earlier attempts have left the old task in place, so the slot is still to be changed.
-            progress = Progress.CHANGING
-        runs = is_ready(new) and context.is_viable(new)
-        replaced = next((task for task in slot.outdated if runs and context.is_up(task)), None)
-        reached_at = min(reached, default=None)
-        return SlotUpdate(
-            slot, progress, new, slot.is_replaced, reached_at, failed, replaced, is_tried_again=is_tried_again
-        )
-    if recent and ended_by_itself(slot.newest) and _was_tried(context, slot.newest):
+        return _classify_begun(context, slot, failed, [no_node_until(context, task) for task in unplaced])
+    if slot.recent and ended_by_itself(newest) and _was_tried(context, newest):
         # The new task failed and is not restarted. The old task, if there still is one, keeps running.
-        return SlotUpdate(slot, Progress.DONE, slot.newest, True, ended_at(slot.newest), failed)
-    if recent and not slot.outdated and context.awaits_first_batch and has_failed(slot.newest):
+        return SlotUpdate(slot, Progress.DONE, newest, True, ended_at(newest), failed)
+    is_due = context.awaits_first_batch or (context.is_updating and is_of_update(context, newest))
+    has_ended = has_failed(newest) or (ended_by_itself(newest) and not context.is_done(newest))
+    if slot.recent and not slot.outdated and is_due and has_ended:
         # The slot ran out of restarts before the update was resumed. A retry here costs no good replica.
-        return SlotUpdate(slot, Progress.IDLE, slot.newest)
+        return SlotUpdate(slot, Progress.IDLE, newest)
+    return SlotUpdate(slot, slot.progress(context.is_viable), (slot.outdated or [slot.last])[0])
+
+
+def _classify_begun(
+    context: PlanContext, slot: SlotTasks, failed: pb.Task | None, reached: list[datetime]
+) -> SlotUpdate:
+    """Classifies a slot that has a new task. `reached` says when new tasks gave up waiting for a node."""
+    new, attempts = slot.current[0], slot.attempts(context.is_viable)
+    earlier: list[datetime] = []
+    for task in attempts:
+        if (at := reached_running_at(task)) is not None:
+            (earlier if ended_before_update(context, task) else reached).append(at)
+    has_only_failed = bool(earlier) and not reached and not any(map(context.is_done, attempts))
+    is_tried_again = slot.is_replaced and has_only_failed
+    is_delayed = is_terminal(new.status.state) or not start_is_due(new, context.now)
+    if is_tried_again and is_delayed and context.is_updating and not slot.outdated:
+        # The user has asked for another attempt, and the restart delay may be a day.
+        return SlotUpdate(slot, Progress.IDLE, new)
+    old = next(filter(context.is_up, slot.outdated), None)
+    progress = Progress.DONE if reached or earlier else slot.progress(context.is_viable)
+    if is_tried_again and old is not None:
+        # The earlier attempts have left the old task in place, so the slot is still to be changed.
+        progress = Progress.CHANGING
+    replaced = old if is_ready(new) and context.is_viable(new) else None
+    reached_at = min(reached or earlier, default=None)
     return SlotUpdate(
-        slot, slot.progress(context.is_viable), slot.outdated[0] if slot.outdated else slot.last
+        slot, progress, new, slot.is_replaced, reached_at, failed, replaced, False, is_tried_again
     )
 
 
@@ -157,9 +144,9 @@ def fails_update(context: PlanContext, task: pb.Task) -> bool:
         # An evicted task fails only after it has drained and stopped. The update must not continue meanwhile.
         is_monitored = time_of(task.updated_at) - time_of(ready_since(task)) <= context.monitor
         return context.is_held_back or context.counts_all_crashes or is_monitored
-    if not ended_by_itself(task) or is_finally_complete(task) or is_periodic_run(task):
+    if not ended_by_itself(task) or context.is_done(task):
         return False
-    if ended_at(task) < time_of(context.service.update_status.started_at):
+    if ended_before_update(context, task):
         # The user who resumed a paused update knew what had failed before.
         return False
     if context.is_held_back or not has_been_ready(task):
@@ -172,19 +159,13 @@ def fails_update(context: PlanContext, task: pb.Task) -> bool:
 
 def ended_before_update(context: PlanContext, task: pb.Task) -> bool:
     """Whether the task had ended when the update began, or was resumed."""
-    return is_terminal(task.status.state) and ended_at(task) < time_of(
-        context.service.update_status.started_at
-    )
+    began = time_of(context.service.update_status.started_at)
+    return is_terminal(task.status.state) and ended_at(task) < began
 
 
 def _has_no_node(context: PlanContext, task: pb.Task) -> bool:
     """Whether the new task has waited long enough for a node, or for an address."""
     return waits_for_node(task) and is_over(no_node_until(context, task), NO_NODE_MAX, context.now)
-
-
-def waits_for_node(task: pb.Task) -> bool:
-    """Whether the task is unassigned and has an error, as when no node or address was found for it."""
-    return task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
 
 
 def no_node_until(context: PlanContext, task: pb.Task) -> datetime:

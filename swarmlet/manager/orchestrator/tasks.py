@@ -18,7 +18,7 @@ from swarmlet.api.taskcause import has_cause, set_cause
 from swarmlet.api.taskstate import MISPLACED, awaits_ports, is_desired_up, is_running, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
-from swarmlet.manager.reconcile import edit
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.availability import availability_for
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import is_shutting_down
@@ -46,6 +46,11 @@ class NodeFit(Enum):
     """The node is drained, or no longer satisfies the task's constraints. Its agent can still stop tasks."""
     LOST = auto()
     """The node is down or removed, so no status reports can be expected from it soon."""
+
+
+def is_down(node: object) -> bool:
+    """Whether the node is down, or was removed."""
+    return not isinstance(node, pb.Node) or node.status.state == pb.NODE_STATE_DOWN
 
 
 def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
@@ -124,6 +129,13 @@ def is_over(end: datetime, duration: timedelta, now: datetime) -> bool:
     """
     remaining = end - now
     return remaining <= timedelta(0) or remaining > duration + CLOCK_SLACK
+
+
+def has_elapsed(since: datetime, duration: timedelta, now: datetime, plan: ReconcilePlan) -> bool:
+    """Whether `duration` has elapsed after `since`. If not, requeues the plan for that time."""
+    if not (is_due := is_over(since + duration, duration, now)):
+        plan.requeue_at(since + duration)
+    return is_due
 
 
 def new_task(

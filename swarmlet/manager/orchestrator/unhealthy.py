@@ -18,6 +18,7 @@ from swarmlet.api.taskstate import is_desired_up, is_ready, is_running
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.rules.tasks.slot_tasks import waits_for_node
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
@@ -68,7 +69,8 @@ def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     unhealthy, ready, changing = [], [], []
     for task in context.view.tasks.find("service", context.service.id):
         yield
-        if not is_desired_up(task) or _has_no_node(context, task):
+        # The wait for a task without a working node might never end.
+        if not is_desired_up(task) or waits_for_node(task) or context.node_fit(task) is NodeFit.LOST:
             continue
         if _awaits_eviction(task):
             unhealthy.append(task)
@@ -88,13 +90,6 @@ def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         # new tasks before it continues.
         due = [task for task in unhealthy if not context.revision.is_outdated(task)][:1]
     plan.edits.extend(_evict(task.id) for task in due)
-
-
-def _has_no_node(context: PlanContext, task: pb.Task) -> bool:
-    """Whether the task cannot be scheduled, or its node is down. Waiting for it might never end."""
-    if task.status.state < pb.TASK_STATE_ASSIGNED:
-        return bool(task.status.err)
-    return context.node_fit(task) is NodeFit.LOST
 
 
 def _waits_for_running_task(context: PlanContext, task: pb.Task) -> bool:

@@ -18,6 +18,11 @@ def budget_group(spec: pb.ServiceSpec) -> tuple[str, str] | None:
     return (spec.labels.get(STACK_LABEL, ""), group) if group else None
 
 
+def allows_no_stop(spec: pb.ServiceSpec) -> bool:
+    """Whether the service has a budget of 0, so that a task may stop only after its successor has started."""
+    return spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable
+
+
 def describe_wait(wait: pb.BudgetWait) -> str:
     """Returns a message that says why a disruption budget delays a change, and how to continue anyway."""
     return f"{wait.reason}. To go on anyway: {wait.remedy}"

@@ -51,6 +51,9 @@ class RollbackRequested:
 class Promoted:
     """The gate opens, at a user's request or because the revision has passed it."""
 
+    resumes: bool = True
+    """False if the gate was only removed, which says nothing about a failure at it."""
+
 
 @dataclass(frozen=True)
 class Started:
@@ -149,8 +152,10 @@ def transition(current: pb.Service, event: Event, now: datetime) -> pb.Service:
             _submit(service, spec, now)
         case RollbackRequested(spec):
             _request_rollback(service, spec, now)
-        case Promoted():
-            _promote(service, now)
+        case Promoted(resumes):
+            if resumes and is_held_back(service) and service.update_status.state == pb.UPDATE_STATE_PAUSED:
+                _resume(service, now)
+            _promote(service)
         case Started():
             _start(service, now)
         case Progressed(message):
@@ -295,13 +300,12 @@ def _replace_spec(service: pb.Service, spec: pb.ServiceSpec) -> None:
 
 
 def _resume(service: pb.Service, now: datetime) -> None:
-    """Sets a paused update to UPDATING with a new start time.
-
-    Earlier failures are known, and no longer count.
-    """
-    first_spec_version = service.update_status.first_spec_version
+    """Continues a paused update or rollback with a new start time. Earlier failures no longer count."""
+    paused = deepcopy(service.update_status)
     _start(service, now)
-    service.update_status.first_spec_version = first_spec_version
+    service.update_status.first_spec_version = paused.first_spec_version
+    if paused.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
+        _set_state(service, pb.UPDATE_STATE_ROLLBACK_STARTED, "rollback resumed")
 
 
 def _request_rollback(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
@@ -321,12 +325,9 @@ def _request_rollback(service: pb.Service, spec: pb.ServiceSpec, now: datetime) 
         _await_first_batch(service)
 
 
-def _promote(service: pb.Service, now: datetime) -> None:
-    """Lets the rollout pass its canaries and pre_start steps, and resumes an update held or paused there."""
-    state = service.update_status.state
-    if is_held_back(service) and state == pb.UPDATE_STATE_PAUSED:
-        _resume(service, now)
-    elif state == pb.UPDATE_STATE_HELD:
+def _promote(service: pb.Service) -> None:
+    """Lets the rollout pass its canaries and pre_start steps, and continues an update that is held there."""
+    if service.update_status.state == pb.UPDATE_STATE_HELD:
         _set_state(service, pb.UPDATE_STATE_UPDATING, IN_PROGRESS)
     service.gate.CopyFrom(pb.RolloutGate(spec_version=service.gate.spec_version, digest=service.gate.digest))
 

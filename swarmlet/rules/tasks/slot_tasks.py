@@ -17,11 +17,14 @@ from swarmlet.api.taskstate import (
     ended_at,
     has_been_ready,
     has_completed,
+    has_run,
     is_desired,
     is_desired_up,
+    is_periodic,
     is_periodic_run,
     is_running,
     is_starting,
+    is_terminal,
     ready_since,
 )
 from swarmlet.rules.tasks.stop_settings import grace_period_ns
@@ -38,13 +41,13 @@ class Phase(Enum):
 
     RUNNING = auto()
     DONE = auto()
-    """Its task has succeeded, and nothing is to follow it soon."""
+    """Its task has succeeded, and nothing is to follow it, or not before `SlotTasks.next_run`."""
     WAITING = auto()
     """Its task is wanted, and does not run yet."""
     EMPTY = auto()
     """Its task has ended or should stop, and has no successor yet."""
     GIVEN_UP = auto()
-    """Its task has failed, and the restart policy allows no further task."""
+    """Its task has failed or was stopped, and the restart policy allows no further task."""
 
 
 class Progress(Enum):
@@ -100,15 +103,11 @@ class SlotTasks:
         """
         kept = [task for task in self.tasks if task.desired_state != pb.TASK_STATE_REMOVE] or self.tasks
         kept = sorted(kept, key=slot_order)
-        begun = [task for task in kept if task.status.state >= pb.TASK_STATE_RUNNING]
         completed, desired = list(filter(has_completed, kept)), list(filter(is_desired, kept))
-        if (
-            begun
-            and is_periodic_run(begun[-1])
-            and all(task.desired_state == pb.TASK_STATE_READY for task in desired)
-        ):
+        is_resting = all(task.desired_state == pb.TASK_STATE_READY for task in desired)
+        if is_resting and self._last_run and self.next_run:
             # The next task only waits for its restart delay, so the last run represents the slot.
-            return begun[-1]
+            return self._last_run
         return max(reversed(completed or desired), key=lambda task: task.status.state, default=kept[-1])
 
     @cached_property
@@ -116,11 +115,12 @@ class SlotTasks:
         """The slot's state: RUNNING, DONE, WAITING to start, GIVEN_UP by the restart policy, or EMPTY."""
         if is_running(self.task):
             return Phase.RUNNING
-        if is_done(self.task):
+        if is_done(self.task) or (self.next_run and not self._last_run):
             return Phase.DONE
         if is_awaited(self.task):
             return Phase.WAITING
-        return Phase.GIVEN_UP if has_failed(self.task) and is_given_up(self.tasks) else Phase.EMPTY
+        has_ended = is_terminal(self.task.status.state)
+        return Phase.GIVEN_UP if has_ended and is_given_up(self.tasks) else Phase.EMPTY
 
     @cached_property
     def awaited(self) -> pb.Task | None:
@@ -145,11 +145,19 @@ class SlotTasks:
     @cached_property
     def next_run(self) -> datetime | None:
         """When the next task starts, if the last succeeded and a long restart delay repeats it; else None."""
-        runs = (task for task in self.tasks if is_running(task) or task.status.state in _OWN_ENDS)
-        last = max(runs, key=slot_order, default=None)
+        last, task = self._last_run, self.awaited
+        if last is None and task is not None and is_periodic(task) and task.HasField("start_after"):
+            # The last run has left the history.
+            return task.start_after.ToDatetime(UTC)
         if last is None or not is_periodic_run(last) or has_completed(last):
             return None
         return ended_at(last) + timedelta(microseconds=last.spec.restart_policy.delay_ns / 1000)
+
+    @cached_property
+    def _last_run(self) -> pb.Task | None:
+        """The last task that has run or failed. One that lost its node while it waited does not count."""
+        runs = (task for task in self.tasks if has_run(task) or ended_by_itself(task))
+        return max(runs, key=slot_order, default=None)
 
     def evaluated(self) -> SlotTasks:
         """Fills the cached properties and returns self, so that thousands of slots can be read at once."""
@@ -251,6 +259,17 @@ def successors_of(task: pb.Task, slot: Iterable[pb.Task]) -> list[pb.Task]:
 def is_awaited(task: pb.Task) -> bool:
     """Whether the task is wanted, and has not been ready yet."""
     return is_desired(task) and is_starting(task)
+
+
+def waits_for_node(task: pb.Task) -> bool:
+    """Whether the task is unassigned and has an error, as when no node or address was found for it."""
+    return task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
+
+
+def lifetime_seconds(task: pb.Task, now: datetime) -> float:
+    """Returns how long a task with `running_since` has run, until now or until its end."""
+    until = ended_at(task) if is_terminal(task.status.state) else now
+    return (until - task.running_since.ToDatetime(UTC)).total_seconds()
 
 
 def is_done(task: pb.Task) -> bool:

@@ -13,9 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_ready
-from swarmlet.rules.nodes.availability import availability_for
-from swarmlet.rules.nodes.constraints import node_matches
-from swarmlet.rules.nodes.departure import is_shutting_down
+from swarmlet.rules.nodes.global_nodes import exclusion_reason, may_stay
 from swarmlet.rules.services.identity import has_identity
 from swarmlet.rules.services.revision import Revision, has_gates, is_rotation, revision_digest
 from swarmlet.rules.tasks.removal_order import IDLE, removal_order
@@ -52,7 +50,7 @@ def task_changes(
         return TaskChanges(removed=list(filter(is_desired, tasks)))
     if is_job(spec.mode):
         running = list(filter(is_desired, tasks))
-        if not _begins_run(current, spec):
+        if not begins_run(current, spec):
             return TaskChanges(kept=running)
         return TaskChanges(removed=running, created=slots_of(spec, nodes.values()))
 
@@ -64,7 +62,7 @@ def task_changes(
         changes.created = [slot for slot in eligible if slot not in taken]
         for slot in [slot for slot in taken if slot not in eligible]:
             task, node = taken.pop(slot), nodes.get(slot[1])
-            is_paused = node is not None and _availability(spec, node) == pb.NODE_AVAILABILITY_PAUSE
+            is_paused = node is not None and may_stay(spec, node)
             if is_desired_up(task):
                 (changes.kept if is_paused else changes.removed).append(task)
     else:
@@ -86,9 +84,7 @@ def slots_of(spec: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> list[Slot]:
         case "replicated_job":
             number = min(spec.mode.replicated_job.max_concurrent, spec.mode.replicated_job.total_completions)
         case _:
-            return [
-                (0, node.id) for node in nodes if _availability(spec, node) == pb.NODE_AVAILABILITY_ACTIVE
-            ]
+            return [(0, node.id) for node in nodes if not exclusion_reason(spec, node)]
     return [(slot, "") for slot in range(1, number + 1)]
 
 
@@ -112,21 +108,13 @@ def _slots_of_run(service: pb.Service, tasks: Iterable[pb.Task]) -> list[SlotTas
     return group_slots(task for task in own if task.job_iteration == service.job_status.job_iteration)
 
 
-def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
+def begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
     """Whether deploying `spec` starts a run of the job at once. `current` is None for a new job."""
     if current is None:
         return schedule_of(spec.mode) is None
     is_forced = spec.task_template.force_update > current.task_template.force_update
     is_scheduled = schedule_of(spec.mode) is not None or schedule_of(current.mode) is not None
     return is_forced or (spec != current and not is_scheduled)
-
-
-def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.ValueType:
-    """Returns the node's availability for a global service: drained if that may not run there."""
-    is_away = node.status.state == pb.NODE_STATE_DOWN or is_shutting_down(node)
-    if is_away or not node_matches(spec.task_template.placement.constraints, node):
-        return pb.NODE_AVAILABILITY_DRAIN
-    return availability_for(node, spec.endpoint_spec)
 
 
 def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:

@@ -36,7 +36,7 @@ def cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, objects: Sequence[StoredObject]
 ) -> Iterator[Cluster]:
     """A daemon with the real Control. Commands skip the monitor period and run in `tmp_path`."""
-    monkeypatch.setattr(goal, "UPDATE_MONITOR_NS", 0)
+    monkeypatch.setattr(goal, "monitor_ns_of", lambda config: config.monitor_ns)
     monkeypatch.setattr(convergence, "SETTLING_SECONDS", 0.0)
     monkeypatch.chdir(tmp_path)
     found = Cluster(tmp_path / "s.sock", make_fixture(a_cluster(feature_level=FEATURE_LEVEL), *objects))

@@ -493,3 +493,19 @@ async def test_a_removal_does_not_wait_for_the_next_run_of_a_nightly_command(ope
     await given(operator, "node rm --uninstall --wait-timeout 20s w0")
 
     assert "w0" not in await hostnames(operator)
+
+
+@story(swarm)
+async def test_a_replica_that_recovers_does_not_make_up_for_one_that_the_reboot_has_broken(operator):
+    broken = Behaviour(fail_start="no")
+    set_behaviour(operator, broken, "w1")
+    await given(operator, f"{CREATE} web --mode global --restart-delay 1s ok:1")
+
+    def swap(_name):
+        set_behaviour(operator, broken, "w0")
+        set_behaviour(operator, Behaviour(), "w1")
+
+    with orderly_reboots(operator.world, swap):
+        result = await operator.run("node reboot --force --wait-timeout 1m w0")
+
+    assert result.status == 1 and "tasks of web are not running" in result.stderr, result.stderr

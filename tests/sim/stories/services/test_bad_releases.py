@@ -336,7 +336,7 @@ async def test_a_resumed_rollback_whose_task_still_crashes_pauses_again(operator
     result = await operator.run(f"{WAITING_UPDATE} web")
     await asyncio.sleep(30)
 
-    assert (result.status, state_of(operator)) == (1, pb.UPDATE_STATE_PAUSED)
+    assert (result.status, state_of(operator)) == (1, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
 @story(on_workers, {"mode": "dnsrr", "others": 4}, {"mode": "vip", "others": 3})

@@ -656,3 +656,12 @@ async def test_an_unused_port_is_not_expected_in_place_of_one_that_is_no_longer_
     result = await site.update("web:1", "--publish-rm 80 --wait-timeout 30s")
 
     assert result.status == 0, result.stderr
+
+
+@story(site)
+async def test_an_update_goes_on_after_a_tolerated_task_that_never_listens(site):
+    await site.create("-p 8000:80 --update-max-failure-ratio 0.5", replicas=2)
+
+    assert (await site.update("loopback:0")).status == 1
+
+    assert "The update is paused" in "\n".join(site.operator.story)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
+from swarmlet.api.updatestate import ROLLED_BACK
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
 
@@ -76,9 +77,11 @@ def outcome(before, after, exit_status):
     old, new = before.update_status, after.update_status
     if (old.state, old.started_at) == (new.state, new.started_at):
         return "refused" if exit_status else "stays"
-    if new.state == pb.UPDATE_STATE_UPDATING:
-        return "resumes" if before.spec == after.spec else "new update"
+    continued = pb.UPDATE_STATE_ROLLBACK_STARTED if old.state in ROLLED_BACK else pb.UPDATE_STATE_UPDATING
+    if new.state == continued and before.spec == after.spec:
+        return "resumes"
     return {
+        pb.UPDATE_STATE_UPDATING: "new update",
         pb.UPDATE_STATE_NONE: "cleared",
         pb.UPDATE_STATE_PAUSED: "failure action",
         pb.UPDATE_STATE_ROLLBACK_STARTED: "rolls back",

@@ -143,21 +143,13 @@ def test_a_superseding_revision_resets_the_gate_and_keeps_the_stable_revision(ke
     assert (after.stable.spec.container_spec.image, after.stable_digest) == ("image:1", LOW)
 
 
-@pytest.mark.parametrize(
-    ("others", "stable"),
-    [
-        ([new(1), old(2, is_stopped=True)], old(3, pb.TASK_STATE_STARTING, image="other")),
-        ([old(1, image="other", version=1)], old(2, pb.TASK_STATE_STARTING)),
-        ([old(1, pb.TASK_STATE_STARTING, version=1)], old(2)),
-        ([old(1, version=4), old(3, version=3)], old(2, version=2)),
-    ],
-    ids=["outdated", "previous", "running", "oldest"],
-)
-def test_the_stable_revision_is_the_one_that_ran_before(others, stable):
-    after = reviewed(with_unseen_spec(BOTH, digest=LOW), *others, stable).gate
+def test_the_stable_revision_is_the_last_good_one_whatever_the_tasks_run():
+    service = with_unseen_spec(BOTH, digest=LOW)
+    service.last_good.spec.task_template.container_spec.image = "good"
 
-    assert (after.stable.spec, after.stable.spec_version) == (stable.spec, stable.spec_version)
-    assert after.stable_digest == LOW
+    after = reviewed(service, old(1, image="crashing")).gate
+
+    assert (after.stable.spec.container_spec.image, after.stable_digest) == ("good", LOW)
 
 
 @pytest.mark.parametrize(
@@ -189,7 +181,10 @@ def test_a_first_deployment_has_no_canaries_and_is_no_update():
 
 
 def test_a_revision_that_replaces_no_task_has_no_canaries():
-    assert reviewed(with_unseen_spec(ONE_CANARY), new()).gate.stage == RELEASED
+    service = with_unseen_spec(ONE_CANARY)
+    service.last_good.SetInParent()
+
+    assert reviewed(service, new()).gate.stage == RELEASED
 
 
 def at_canaries(replicas=2, state=UPDATING, *, tasks=1, wait=0, message="", spec=None, **fields):

@@ -358,7 +358,8 @@ ONCE = {"spec": NEVER_RESTARTED}
         ([AT_WORK | ONCE | {"node_id": "drained"}], ["shutdown job.1"]),
         ([AT_WORK | ONCE, AT_WORK | LOST | ONCE], ["shutdown job.1"]),
         ([AT_WORK | OUTDATED], []),
-        ([AT_WORK | OUTDATED | {"state": STARTING}], REPLACED),
+        ([AT_WORK | OUTDATED | {"state": STARTING}], []),
+        ([AT_WORK | OUTDATED | {"state": pb.TASK_STATE_PREPARING}], REPLACED),
     ],
 )
 def test_a_task_is_replaced_if_it_fails_is_lost_or_was_updated_before_it_ran(tasks, effects):

@@ -80,7 +80,7 @@ def test_the_restart_condition_decides_which_end_states_allow_a_restart(
     states = ("running", "complete", "shutdown", "failed")
     tasks = {state: ended_at(state=state, policy={"condition": condition}) for state in states}
 
-    assert [state for state in states if restart.is_finally_complete(tasks[state])] == finally_complete
+    assert [state for state in states if slot_tasks.is_done(tasks[state])] == finally_complete
     assert [state for state in states if slot_tasks.may_follow(tasks[state], [tasks[state]])] == followed
 
 

@@ -398,7 +398,7 @@ def test_a_change_resumes_a_pause_only_if_it_may_fix_the_failure(failing, failur
 
     service = after(paused, spec(paused.spec.task_template.container_spec.image, **change))
 
-    expected = pb.UPDATE_STATE_UPDATING if resumes else paused.update_status.state
+    expected = (failing() if resumes else paused).update_status.state
     assert service.update_status.state == expected
 
 

@@ -1,0 +1,36 @@
+"""Whether a service is a server, or does work that ends. Pure.
+
+An exit with 0 fails the update of a server, and is the success of a migration. Settings cannot tell them
+apart: certbot publishes port 80 and exits. So what the last good revision did decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import monitor_ns_of
+from swarmlet.api.taskstate import is_server
+from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.tasks.slot_tasks import ended_by_itself, group_slots, is_done, lifetime_seconds
+
+
+def kind_of(service: pb.Service, tasks: Iterable[pb.Task], now: datetime) -> pb.ServiceKind.ValueType:
+    """Returns what the tasks of the service's current revision have shown it to be."""
+    slots = group_slots(filter(Revision(service, lambda _: None).is_same_release, tasks))
+    if slots and all(any(map(is_done, slot.tasks)) for slot in slots):
+        return pb.SERVICE_KIND_WORK
+    is_serving = any(
+        (is_server(task) or service.known_ports.listening) and has_stayed_up(service, task, now)
+        for slot in slots
+        for task in slot.tasks
+    )
+    return pb.SERVICE_KIND_SERVER if is_serving else pb.SERVICE_KIND_UNKNOWN
+
+
+def has_stayed_up(service: pb.Service, task: pb.Task, now: datetime) -> bool:
+    """Whether the task has run for the monitor time, and has not ended by itself."""
+    if not task.HasField("running_since") or ended_by_itself(task):
+        return False
+    return lifetime_seconds(task, now) >= monitor_ns_of(service.spec.update_config) / 1e9
