@@ -41,6 +41,7 @@ from swarmlet.rules.nodes.global_nodes import exclusion_reason, has_matching_nod
 from swarmlet.rules.services.budget import allows_no_stop, describe_wait
 from swarmlet.rules.services.dependencies import awaited_service_of
 from swarmlet.rules.services.revision import Revision, is_unseen
+from swarmlet.rules.services.updates import is_verified
 from swarmlet.rules.tasks.slot_tasks import (
     Key,
     Phase,
@@ -493,8 +494,9 @@ class Convergence:
         return now - (self._known_since or 0) >= SETTLING_SECONDS
 
     def _has_paused_revision(self, service: pb.Service, slot: Slot) -> bool:
-        """Whether the slot runs the revision of a paused update, which is known to fail."""
-        if service.update_status.state != pb.UPDATE_STATE_PAUSED:
+        """Whether the slot runs the revision of a paused update or rollback, which is known to fail."""
+        state = service.update_status.state
+        if state not in PAUSED or (state in ROLLED_BACK and is_verified(service)):
             return False
         return not Revision(service, lambda node_id: self._nodes().get(node_id)).is_outdated(slot.task)
 

@@ -47,7 +47,8 @@ class RolloutChecker:
             self._held.pop(new.id, None)
         if new.id in self._held and state == pb.UPDATE_STATE_COMPLETED:
             self._violation(f"the held update of {new.spec.name} has completed by itself")
-        if state == pb.UPDATE_STATE_HELD and not new.spec.canary.wait_ns:
+        is_told_apart = _revision(new.gate.stable.spec) != revision
+        if state == pb.UPDATE_STATE_HELD and not new.spec.canary.wait_ns and is_told_apart:
             self._held.setdefault(new.id, max(new.spec.canary.tasks, self._new_slots(new)))
 
     def task_created(self, task: pb.Task) -> None:

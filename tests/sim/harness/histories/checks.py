@@ -216,7 +216,11 @@ def _replaces_lone_canaries(record: Record, key: str, old: Service) -> bool:
     if old.state != "held" or is_good(record.good[key].image) or record.is_rollback:
         return False
     aims = record.aims.get(key, ())
-    return any(record.kind == "restart" or aim.release != old.settings.release for aim in aims)
+    return any(
+        record.kind == "restart"
+        or (aim.release, aim.constraints) != (old.settings.release, old.settings.constraints)
+        for aim in aims
+    )
 
 
 def _planned_stops(record: Record, key: str, old: Service) -> int:

@@ -68,7 +68,9 @@ class Past:
             is_proven = has_passed or service.serving or service.settings.release == past.good.release
             if service.is_settled and (is_proven or service.settings.is_job):
                 past.good = service.settings
-            if record.kind == "deploy" and service.settings in record.aims[key]:
+            # A canary that crashes late is rolled back after its deployment has ended.
+            deployed = record.at_exit.services[key] if record.has_succeeded else service
+            if record.kind == "deploy" and deployed.settings in record.aims[key]:
                 past.needs = record.needs[key]
             if service.settings.replicas:
                 past.stopped_replicas = 0

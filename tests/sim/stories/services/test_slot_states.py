@@ -198,6 +198,20 @@ async def test_a_global_service_without_restarts_runs_again_once_its_constraint_
     assert swarm.images == ["ok:1"] * 3
 
 
+@story(on_workers)
+async def test_start_finds_a_global_service_exited_although_it_has_left_a_node(operator):
+    swarm = Swarm(operator)
+    await swarm.deploy("compose", web={"image": "ok:1", "deploy": {"mode": "global"}})
+    await swarm.drain(next(task for task in operator.running() if task.node_id == "w0"))
+    for task in operator.running():
+        operator.world.hosts[task.node_id].engine.end_task(task.id, 0)
+    await asyncio.sleep(3)
+
+    await swarm.run("compose -p shop start web")
+
+    assert swarm.images == ["ok:1"] * 2
+
+
 # ---- paused updates and rollbacks
 
 
@@ -210,6 +224,7 @@ async def test_a_paused_rollback_spares_good_replicas_and_resumes_with_its_own_s
     await swarm.run("service rollback web", status=1)
 
     await swarm.drain(operator.running()[0])
+    await swarm.run(f"{UPDATE} --label-add a=b web")
     assert swarm.images == ["ok:2"] * 2
     swarm.broken = set()
     await swarm.run(f"{UPDATE} web")
