@@ -21,14 +21,21 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import has_completed, has_run, is_desired_up, is_terminal, needs_no_service
+from swarmlet.api.taskstate import (
+    ended_at,
+    has_completed,
+    has_run,
+    is_desired_up,
+    is_terminal,
+    needs_no_service,
+)
 from swarmlet.api.updatestate import PAUSED, UPDATING
-from swarmlet.manager.orchestrator.tasks import is_down, shut_down, was_assigned
+from swarmlet.manager.orchestrator.tasks import is_down, shut_down, time_of, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
 from swarmlet.rules.services.revision import Revision
-from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself, is_attempt, slot_order
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, ended_by_itself, is_attempt, slot_order
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -211,14 +218,17 @@ def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:
 
 
 def _replaced_by_update(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> list[str]:
-    """Returns the id of the slot's newest outdated task, while an update is running or paused.
+    """Returns the ids of the slot's newest outdated task and of the first attempt, in an unfinished update.
 
-    Only that task shows that the update has changed the slot: see `SlotTasks.is_replaced`.
+    Only these show that the update has changed the slot, and when its delay began: see `classify_slot`.
     """
-    if service.update_status.state not in (*UPDATING, *PAUSED):
+    status = service.update_status
+    if status.state not in (*UPDATING, *PAUSED):
         return []
-    outdated = filter(Revision(service, view.nodes.get).is_outdated, tasks)
-    return [task.id for task in sorted(outdated, key=age_order)[-1:]]
+    slot, began = SlotTasks(tasks, Revision(service, view.nodes.get).is_outdated), time_of(status.started_at)
+    attempts = [task for task in slot.recent if ended_by_itself(task) and ended_at(task) >= began]
+    replaced = slot.tasks[: len(slot.tasks) - len(slot.recent)][-1:]
+    return [task.id for task in (*replaced, *attempts[:1]) if replaced]
 
 
 def _history_limit(view: Tables) -> int:

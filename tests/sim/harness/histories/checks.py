@@ -266,13 +266,15 @@ def success_means_the_wanted_containers(record: Record) -> Verdicts:
         if key not in record.aims or (service.is_paused and (record.kind == "scale" or record.accepts_pause)):
             continue
         settings = service.settings
-        if record.may_pass(key, settings):
+        has_failures = record.has_outage or record.is_disturbed or not now.has_room(settings)
+        if record.may_pass(key, settings) or (settings.has("tolerant") and has_failures):
             continue
         if service.state == "held":
             is_reached = is_good(settings.image) or not now.placeable(settings)
         else:
             is_reached = _runs_its_settings(now, service) and service.serving == service.running
-        if record.has_worked(key) and not record.is_disturbed and not settings.may_give_up:
+        awaits_lost_node = now.lost and settings.has("slot_in_hostname")
+        if record.has_worked(key) and not (record.is_disturbed or settings.may_give_up or awaits_lost_node):
             is_reached &= len(service.running) >= _replicas_min(record, now, key)
         if not settings.is_global and not settings.replicas:
             is_reached &= not service.running
@@ -389,8 +391,12 @@ def _with_kept(target: Settings, found: Settings, kept: set[tuple[str, object]])
 def command_ends_within_its_timeout(record: Record) -> Verdicts:
     """The timeout counts from the last progress, for each service that the command waits for in turn."""
     if record.kind:
-        services = record.at_exit.services.values()
-        starts = [run.started_at for service in services for run in service.containers if is_good(run.image)]
+        starts = [
+            run.started_at
+            for key, service in record.at_exit.services.items()
+            for run in service.containers
+            if is_good(run.image) or record.may_pass(key, replace(service.settings, image=run.image))
+        ]
         seconds = record.at_exit.time - max([record.before.time, *starts])
         limit = (
             WAIT_SECONDS * (max(1, len(record.aims)) + record.is_disturbed)

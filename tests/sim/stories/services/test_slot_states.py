@@ -309,3 +309,15 @@ async def test_a_drained_replica_keeps_its_revision_during_the_update_delay(oper
     await swarm.drain(next(task for task in operator.running() if task.spec.container_spec.image == "ok:1"))
 
     assert swarm.images == ["ok:1", "ok:1", "ok:2"]
+
+
+@story(on_workers)
+async def test_the_update_delay_ends_while_a_tolerated_replica_keeps_crashing(operator):
+    swarm = Swarm(operator)
+    await swarm.run("swarm update --task-history-limit 2")
+    await swarm.run(f"{CREATE} --replicas 2 --update-delay 40s --update-max-failure-ratio 0.5 ok:1")
+    swarm.broken = {"ok:2"}
+
+    await swarm.run(f"{UPDATE} --image ok:2 web", status=1)
+
+    assert swarm.state == pb.UPDATE_STATE_PAUSED
