@@ -198,7 +198,8 @@ class TaskChecker:
         elif service is not None and not (old.id or new.one_off or new.HasField("job_iteration")):
             for other in self._in_slot[slot_of(new)].values():
                 is_outdated = not other.one_off and _revision(other) != _revision(new)
-                if is_outdated and facts.is_serving(other) and self._is_well_placed(service, other):
+                has_served = facts.is_serving(other) and not other.status.not_ready.is_starting
+                if is_outdated and has_served and self._is_well_placed(service, other):
                     replacements[new.id] = _Replacement(_config(service), other.id)
 
     # ---- what never runs twice

@@ -375,7 +375,8 @@ async def rollback_to(operator: HistoryOperator, back: int) -> None:
 
 
 @act(
-    _has_files,
+    # A project's rollback leaves out what runs once.
+    lambda operator: _has_files(operator) and "one_shot" not in operator.choices,
     steps=lambda operator: [n for n in (1, 1, 2) if n < len(operator.past.deployments)],
     force=(False, True),
 )

@@ -167,9 +167,12 @@ def _has_obstacle(record: Record, key: str) -> bool:
     if old and aims:
         is_replaced = all(aim.image != old.settings.image for aim in aims)
         has_gaps = old.settings.may_give_up and len(old.serving) < before.placeable(old.settings)
-        if ((old.is_paused or has_gaps) and not is_replaced) or _budget_may_wait(before, old):
+        is_broken = ((old.is_paused or has_gaps) and not is_replaced) or (has_gaps and record.is_rollback)
+        if is_broken or _budget_may_wait(before, old):
             return True
-    # A node that is lost during the act does not count.
+    # A node that is lost during the act does not count, unless it may still run a migration.
+    if record.after.lost and any(aim.has("pre_start") for aim in aims):
+        return True
     after = replace(record.after, lost=before.lost)
     return (
         record.has_outage
@@ -204,7 +207,7 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
         # Scaling down removes the highest slots, whichever of them serve.
         staying = [run for run in staying if all(run.slot <= settings.replicas for settings in versions)]
     floor = min(len(staying), wanted - _planned_stops(record, key, old))
-    floor -= sum(not container.was_stopped for container in ended)
+    floor -= sum(not container.was_stopped or container.node in after.lost for container in ended)
     yield fewest >= floor, f"{key} fell from {len(old.serving)} to {fewest} replicas, below {floor}"
 
 
