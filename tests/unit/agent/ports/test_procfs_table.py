@@ -1,4 +1,4 @@
-"""A socket table from /proc, against the real kernel. `test_port_check` runs the checks on it too."""
+"""A socket table from /proc, against the real kernel. `test_check` runs the checks on it too."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""The stacks that `test_like_docker` compares, deployed by the command to the real Control."""
+"""The stacks that `test_docker_stack` compares, deployed by the command to the real Control."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from tests.builders import a_node, a_service, a_task, make_store
 from tests.certificates import a_certificate
 from tests.unit.manager.dispatcher.fakes import leading
 
-RULES = Path(__file__).parents[4] / "packaging" / "monitoring" / "alerts.yml"
+RULES = Path(__file__).parents[5] / "packaging" / "monitoring" / "alerts.yml"
 EXAMPLES = RULES.with_name("alerts.test.yml")
 MINUTES = 30
 """For longer than any rule waits."""

@@ -15,7 +15,7 @@ import yaml
 from swarmlet.node.metrics.catalogue import Kind, Metric, all_metrics
 from tools import metrics_table
 
-MONITORING = Path(__file__).parents[4] / "packaging" / "monitoring"
+MONITORING = Path(__file__).parents[5] / "packaging" / "monitoring"
 DASHBOARDS = sorted((MONITORING / "dashboards").glob("*.json"))
 RULES = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
 

@@ -13,7 +13,7 @@ from tools.mutation.equivalents import read_equivalents
 from tools.mutation.modules import MODULES
 from tools.mutation.parts import PARTS
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 SOURCE = '''\
 LIMIT = 1

@@ -1,4 +1,4 @@
-"""What a port watcher reports, and when it polls. `test_port_watcher` has it inside an agent."""
+"""What a port watcher reports, and when it polls. `test_watcher_in_agent` has it inside an agent."""
 
 import asyncio
 from contextlib import asynccontextmanager

@@ -16,7 +16,9 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.compose.convert import convert
 from swarmlet.compose.project import Source, read
 
-STACKS = [yaml.safe_load(path.read_text()) for path in sorted(Path(__file__).parent.glob("stacks/*/*.yml"))]
+STACKS = [
+    yaml.safe_load(path.read_text()) for path in sorted(Path(__file__).parents[1].glob("stacks/*/*.yml"))
+]
 ODD = st.recursive(
     st.sampled_from(
         [None, True, False, 0, -1, 2**70, 1.5, "", "a", "a:b", "::", "1-0", "$", "-1s", "host", "é", "$BYTES"]

@@ -1,4 +1,4 @@
-"""When a port is closed, stalled or open, on simulated sockets. `test_port_check` uses the real kernel."""
+"""When a port is closed, stalled or open, on simulated sockets. `test_check` uses the real kernel."""
 
 import pytest
 

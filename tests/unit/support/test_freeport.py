@@ -14,6 +14,6 @@ def test_no_port_is_returned_twice_in_one_process_or_to_two():
     program = f"from tests.freeport import free_port; print(*(free_port() for _ in range({COUNT})))"
 
     own = [free_port() for _ in range(COUNT)]
-    others = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[2]).split()
+    others = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[3]).split()
 
     assert len({*own, *map(int, others)}) == 2 * COUNT
