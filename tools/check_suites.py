@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from xml.etree import ElementTree
 
-from tests.data_stories import DATA_STORIES
+from tests.data_scenarios import DATA_STORIES
 from tools.durations import cases_in
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"

@@ -22,12 +22,18 @@ from pathlib import Path
 from threading import Event
 
 ROOT = Path(__file__).resolve().parent.parent
-SUITES = ("slow", "deploy", "ipvs", "sidebyside", "torture", "twin", "qemu", "vagrant", "longrun")
+SUITES = ("slow", "deploy", "ipvs", "side_by_side", "torture", "twin", "qemu", "vagrant", "long_run")
 COMMANDS = {
     # With Debian's client, which is no newer than its engine.
-    "sidebyside": ["env", f"PATH=/usr/bin:{os.environ['PATH']}", sys.executable, "-m", "tests.sidebyside"],
+    "side_by_side": [
+        "env",
+        f"PATH=/usr/bin:{os.environ['PATH']}",
+        sys.executable,
+        "-m",
+        "tests.side_by_side",
+    ],
     "torture": [sys.executable, "-m", "tests.torture", "--minutes=2", "--seed=1"],
-    "longrun": [sys.executable, "-m", "tests.longrun"],
+    "long_run": [sys.executable, "-m", "tests.long_run"],
 }
 TWIN_SEEDS = ("201-214", "215-228", "229-242")
 SPLIT_FILES = ("tests/deploy/test_node_upgrade.py",)
@@ -110,7 +116,7 @@ def content_id() -> str:
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/on_demand.sh", description=__doc__)
     parser.add_argument(
-        "suites", nargs="*", metavar="SUITE", help=f"{', '.join(SUITES)}; default: all but longrun"
+        "suites", nargs="*", metavar="SUITE", help=f"{', '.join(SUITES)}; default: all but long_run"
     )
     parser.add_argument("--only", default="", metavar="TEXT", help="only parts with this in their names")
     parser.add_argument("--list", action="store_true", help="show the parts and which have passed")

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [slow, deploy, ipvs, qemu, vagrant, sidebyside, torture, twin, longrun]
+        suite: [slow, deploy, ipvs, qemu, vagrant, side_by_side, torture, twin, long_run]
     uses: ./.github/workflows/job.yml
     with:
       command: bash .ci/run --on-demand ${{ matrix.suite }}

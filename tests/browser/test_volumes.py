@@ -6,7 +6,7 @@ import pytest
 from swarmlet.lab.cluster import Lab
 from tests.browser.accessibility import AXE, in_all_looks
 from tests.browser.visits import visiting
-from tests.e2e.hostdaemons import restart_daemon
+from tests.e2e.host_daemons import restart_daemon
 from tests.e2e.labs import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.backup_lab import running_site

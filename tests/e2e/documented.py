@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 
 from swarmlet.cli.main import main
-from tests.commandline import parsed
+from tests.command_line import parsed
 
 STAND_IN = ("sleep", "infinity")
 """The command of a service for which the documentation names only an image."""

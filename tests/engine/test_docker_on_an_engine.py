@@ -18,9 +18,9 @@ from swarmlet.node.sockets.local import open_socket
 from tests.builders import a_cluster, a_node
 from tests.docker_recorder import DOCKER
 from tests.engine.engine import IMAGE, PrivateEngine
-from tests.sidebyside.compare import Node, Swarm, differences, lines_of
-from tests.sidebyside.reasons import explained
-from tests.sidebyside.script import FILES, QUICK
+from tests.side_by_side.compare import Node, Swarm, differences, lines_of
+from tests.side_by_side.reasons import explained
+from tests.side_by_side.script import FILES, QUICK
 from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode
 
@@ -92,7 +92,7 @@ async def test_images_are_built(docker: Docker, tmp_path: Path) -> None:
 async def test_commands_say_what_they_say_on_dockers_own_swarm(
     private_engine: PrivateEngine, tmp_path: Path
 ) -> None:
-    """A selection: `python -m tests.sidebyside` types every command with every flag."""
+    """A selection: `python -m tests.side_by_side` types every command with every flag."""
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     path, fake = tmp_path / "docker.sock", FakeNode(make_fixture(a_cluster(), a_node("one", id="one")))

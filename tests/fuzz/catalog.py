@@ -5,10 +5,10 @@ from __future__ import annotations
 from tests.fuzz.agents import AgentMessages
 from tests.fuzz.control_requests import ControlRequests
 from tests.fuzz.joins import JoinRequests
-from tests.fuzz.localsocket import LocalSocket
-from tests.fuzz.nodefiles import BackupFile, IdentityFile, KeysFile, NodeJson
+from tests.fuzz.local_socket import LocalSocket
+from tests.fuzz.node_files import BackupFile, IdentityFile, KeysFile, NodeJson
+from tests.fuzz.raft_files import JournalFile, SnapshotBytes, SnapshotOnDisk
 from tests.fuzz.raft_stream import RaftStream
-from tests.fuzz.raftfiles import JournalFile, SnapshotBytes, SnapshotOnDisk
 from tests.fuzz.target import Target
 from tests.fuzz.texts import DockerJson, FlagValues, HttpHeads, Templates
 

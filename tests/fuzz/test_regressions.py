@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.raft.snapshot import Snapshot
 from swarmlet.raft.state import DATA, MEMBERSHIP
 from swarmlet.transport.ttrpc import frames
-from tests.fuzz.localsocket import LocalSocket
+from tests.fuzz.local_socket import LocalSocket
 from tests.fuzz.mutate import pack
 from tests.fuzz.raft_stream import LEADS, MEMBERS, RaftStream, snapshot_pieces
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.torture.disks import DiskMissing
 from tests.torture.faults import SECONDS
-from tests.torture.powercuts import cut_many
+from tests.torture.power_cuts import cut_many
 from tests.torture.rig import CALM_TIMEOUT_SECONDS, Settings
 from tests.torture.torture import Outcome, torture
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.torture.disks import DiskMissing
 from tests.torture.final_checks import check_registers
-from tests.torture.powercuts import lose_power
+from tests.torture.power_cuts import lose_power
 from tests.torture.rig import Settings, rig
 
 CALM_TIMEOUT_SECONDS = 60.0

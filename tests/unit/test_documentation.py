@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from swarmlet.client.errors import CliError
-from tests.commandline import parsed
+from tests.command_line import parsed
 from tests.documentation import PAGES, ROOT, Typed, blocks, command_lines
 from tests.unit.compose.up.temporary_projects import translated
 

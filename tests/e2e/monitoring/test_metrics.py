@@ -17,7 +17,7 @@ import yaml
 
 from swarmlet.lab import hosts
 from swarmlet.node.metrics.catalogue import Kind, Scope, all_metrics
-from tests.e2e.hostdaemons import restart_daemon
+from tests.e2e.host_daemons import restart_daemon
 from tests.e2e.labs import SLEEPER, Commands, Daemons, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 

@@ -18,7 +18,7 @@ from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests import debians, host_files
 from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, python_mounts
-from tests.e2e.hostdaemons import restart_daemon
+from tests.e2e.host_daemons import restart_daemon
 from tests.network import site_server
 from tests.network.https.router_lab import NODES, running_site
 from tests.pebble import needs_pebble, running_pebble

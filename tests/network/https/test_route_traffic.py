@@ -16,7 +16,7 @@ from tests.browser import chromium
 from tests.browser.visits import visiting
 from tests.clusters.mesh_clients import asking
 from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, python_mounts
-from tests.e2e.hostdaemons import restart_daemon
+from tests.e2e.host_daemons import restart_daemon
 from tests.network import echo_server, traefik
 from tests.network.https.router_lab import NODES, SHOP, running_site
 

@@ -11,7 +11,7 @@ import pytest
 from tests.browser import chromium
 from tests.browser.visits import visiting
 from tests.clusters.mesh_clients import asking
-from tests.e2e.hostdaemons import restart_daemon
+from tests.e2e.host_daemons import restart_daemon
 from tests.network.https.router_lab import SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -16,7 +16,7 @@ from tests.browser import chromium
 from tests.browser.visits import visiting
 from tests.clusters.mesh_clients import asking
 from tests.clusters.overlay_lab import PYTHON
-from tests.e2e.hostdaemons import restart_daemon
+from tests.e2e.host_daemons import restart_daemon
 from tests.network import traefik
 from tests.network.https.router_lab import NODES, SHOP, running_site
 from tests.network.namespace_hosts import has_ipv6

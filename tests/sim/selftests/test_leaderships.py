@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.raft.core import Core
 from swarmlet.raft.syncwatch import SyncWatch
-from tests.sim.harness.raft.raftworld import World
+from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.world.clock import run_virtually
 from tests.sim.harness.world.cluster_hosts import SimManager
 from tests.sim.harness.world.clusterworld import ClusterWorld

@@ -32,7 +32,7 @@ from swarmlet.node.swarm import SwarmNode
 from swarmlet.raft.state import RaftSettings
 from swarmlet.util.task_set import cancel
 from tests.freeport import free_port
-from tests.unit.node.statedirs import a_state_directory
+from tests.unit.node.state_directories import a_state_directory
 
 
 async def test_a_raft_join_is_retried_even_if_the_managers_own_log_lists_it_as_a_member(

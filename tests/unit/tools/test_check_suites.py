@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from tests.data_stories import DATA_STORIES
+from tests.data_scenarios import DATA_STORIES
 from tests.scheduling import sort_longest_first
 from tools import durations
 from tools.check_suites import TESTS, expected_suites, main

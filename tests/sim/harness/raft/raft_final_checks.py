@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 
-from tests.sim.harness.raft.raftworld import Manager, World
+from tests.sim.harness.raft.raft_world import Manager, World
 
 
 async def settle(world: World, seconds: float = 20.0) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from swarmlet.raft.state import RaftSettings
 from tests.sim.harness.raft.raft_final_checks import check, settle
-from tests.sim.harness.raft.raftworld import World
+from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.runs.schedule import Schedule, Step
 
 SECONDS = 14.0

@@ -13,7 +13,7 @@ from typing import Any
 
 from swarmlet.api.errors import SwarmletError
 from tests.sim.harness.raft.raft_final_checks import check, settle
-from tests.sim.harness.raft.raftworld import World
+from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.runs.schedule import Schedule, Step
 
 SECONDS = 40.0

@@ -52,7 +52,7 @@ from tests.sim.harness.world.leaderships import report_elections
 from tests.sim.harness.world.network import Network
 from tests.sim.harness.world.overlay_paths import OverlayPaths
 from tests.sim.harness.world.processes import Process
-from tests.sim.harness.world.raftlinks import RaftLinks
+from tests.sim.harness.world.raft_links import RaftLinks
 from tests.sim.harness.world.registry import Registry
 from tests.sim.harness.world.threads import SimulatedThread
 from tests.sim.harness.world.transports import Listener, dial

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.harness.raft.raftworld import Manager, World
+from tests.sim.harness.raft.raft_world import Manager, World
 
 
 async def elected(world: World, seconds: float = 10.0) -> Manager:

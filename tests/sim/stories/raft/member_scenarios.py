@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.raft.state import LEADER, MEMBERSHIP, RaftSettings
 from tests.sim.harness.raft import mutants
-from tests.sim.harness.raft.raftworld import World
+from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.raft.scripted import Group, led_by_a, scripted
 from tests.sim.harness.world.clock import run_virtually
 from tests.sim.harness.world.disks import Disk

@@ -12,7 +12,7 @@ from swarmlet.raft import leader
 from swarmlet.raft.state import LEADER, RaftSettings
 from tests.sim.harness.raft import mutants
 from tests.sim.harness.raft.raft_final_checks import check, settle
-from tests.sim.harness.raft.raftworld import World
+from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.raft.scripted import Group, led_by_a, scripted
 from tests.sim.harness.world.clock import run_virtually
 

@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.raft.state import LEADER
 from swarmlet.store.store import Transaction
-from tests.sim.harness.raft.raftworld import World
+from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.raft.scripted import Group, led_by_a
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.story import story

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from swarmlet.cli.framework.examples import EXAMPLES
 from swarmlet.cli.root import cli
-from tests.commandline import parsed
+from tests.command_line import parsed
 
 NOUNS = ("config", "context", "network", "node", "secret", "service", "stack", "swarm", "system")
 

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from itertools import permutations
 
 from swarmlet.network.dns.names import Addresses, DnsClient, NamedNetwork, NamedService, NamedTask, NameTable
-from tests.unit.network.dnstables import BOTH, FIRST, SECOND, TABLE, VIP
+from tests.unit.network.dns_tables import BOTH, FIRST, SECOND, TABLE, VIP
 
 ON_BACK = {"n-back": BOTH["n-back"]}
 

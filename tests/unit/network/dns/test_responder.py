@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable
 from swarmlet.network.dns.responder import ForwardQuery, Responder
-from tests.unit.network.dnstables import BOTH, TABLE
+from tests.unit.network.dns_tables import BOTH, TABLE
 
 SCOPE = BOTH
 

@@ -18,7 +18,7 @@ from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.server import QUERIES_MAX, TCP_CLIENTS_MAX, DnsServer
 from swarmlet.network.dns.upstream import Nameserver, Upstream, nameservers_of
-from tests.unit.network.dnstables import BOTH, TABLE
+from tests.unit.network.dns_tables import BOTH, TABLE
 from tests.unit.network.servers import eventually
 
 HOST = "127.0.0.1"

@@ -13,7 +13,7 @@ from swarmlet.control.interface import CallOptions
 from swarmlet.node.backup import recovery as backups
 from swarmlet.store.store import Store
 from tests.builders import a_cluster, a_service, make_store
-from tests.unit.node.statedirs import NOW
+from tests.unit.node.state_directories import NOW
 
 
 @dataclass

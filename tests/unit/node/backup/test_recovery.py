@@ -14,7 +14,7 @@ from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import bootstrap
 from swarmlet.raft.recovery import Replayed, replay
 from swarmlet.store.store import Store
-from tests.unit.node.statedirs import NOW, ManagerDir, a_state_directory, keys_of
+from tests.unit.node.state_directories import NOW, ManagerDir, a_state_directory, keys_of
 
 RNG = random.Random(1)
 

@@ -12,7 +12,7 @@ import pytest
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.node.backup import repair
 from swarmlet.node.state.directory import StateDir
-from tests.unit.node.statedirs import NOW, a_state_directory
+from tests.unit.node.state_directories import NOW, a_state_directory
 
 
 @pytest.mark.parametrize("method", [repair.reset, repair.recover_as_single_manager])

@@ -24,7 +24,7 @@ from swarmlet.raft.snapshot import Snapshot, SnapshotFile
 from swarmlet.raft.state import DATA
 from swarmlet.raft.wal import Journal
 from tests.builders import a_service
-from tests.unit.node.statedirs import NOW, ManagerDir, a_state_directory, add_entry, transaction
+from tests.unit.node.state_directories import NOW, ManagerDir, a_state_directory, add_entry, transaction
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from swarmlet.ca.unlockkey import InvalidUnlockKey
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keys import Locked, ManagerKeys, is_locked
 from swarmlet.node.state.keystore import KeyStore
-from tests.unit.node.statedirs import NOW
+from tests.unit.node.state_directories import NOW
 
 FIRST, SECOND = (unlockkey.generate(random.Random(seed)) for seed in (1, 2))
 ROOT = RootCA.create(NOW)

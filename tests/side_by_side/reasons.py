@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from tests.docker_recorder import docker_says, flags_of
-from tests.sidebyside.compare import Difference, lines_of
-from tests.sidebyside.script import PARTS
+from tests.side_by_side.compare import Difference, lines_of
+from tests.side_by_side.script import PARTS
 
 NOUNS: Final = ("service", "stack", "node", "secret", "config", "network", "swarm")
 

@@ -1,4 +1,4 @@
-"""Prints where `docker` shows something else on our swarm than on Docker's own: `python -m tests.sidebyside`.
+"""Prints where `docker` differs between our swarm and Docker's own: `python -m tests.side_by_side`.
 
 Each has two hosts with engines of their own, so this needs root. The client is the one in PATH, the engines
 are the machine's, or with SWARMLET_LAB_ROOT those of another Debian. They must be as new as the client: older
@@ -21,9 +21,9 @@ from tests import debians
 from tests.clusters.docker_swarm import fresh_swarm
 from tests.clusters.temporary_lab import fresh_lab
 from tests.engine.engine import IMAGE, root_file_system
-from tests.sidebyside.compare import Node, Swarm, differences, lines_of
-from tests.sidebyside.reasons import explained, flags_not_tried
-from tests.sidebyside.script import FILES, PARTS
+from tests.side_by_side.compare import Node, Swarm, differences, lines_of
+from tests.side_by_side.reasons import explained, flags_not_tried
+from tests.side_by_side.script import FILES, PARTS
 
 
 @contextmanager
@@ -81,7 +81,7 @@ async def compare(parts: list[str], *, shows_all: bool) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.sidebyside", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.side_by_side", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}; all without any")
     parser.add_argument("--all", action="store_true", help="also the differences that are explained")
     options = parser.parse_args()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.longrun.verdict import ROUNDS_MIN, growth
+from tests.long_run.verdict import ROUNDS_MIN, growth
 
 ROUNDS = range(30)
 

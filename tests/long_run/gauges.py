@@ -7,7 +7,7 @@ import psutil
 
 from swarmlet.lab.cluster import Lab
 from tests.e2e.labs import Commands
-from tests.longrun.acts import AGEING, MANAGER
+from tests.long_run.acts import AGEING, MANAGER
 
 # Counts get less than a leak of one object in each round would add.
 GROWTH_MAX = {

@@ -12,13 +12,13 @@ from pathlib import Path
 from statistics import median
 from time import monotonic
 
-from tests.longrun import gauges, verdict
-from tests.longrun.acts import Acts
+from tests.long_run import gauges, verdict
+from tests.long_run.acts import Acts
 from tests.network.backup_lab import running_site
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.longrun", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.long_run", description=__doc__)
     parser.add_argument("--minutes", type=float, default=45)
     parser.add_argument("--acts", type=int, default=600)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the values of all rounds to FILE")
