@@ -101,7 +101,7 @@ def slow_registry():
             registry.shutdown()
 
 
-async def test_a_pull_that_waits_for_other_downloads_is_not_given_up(engine_url, monkeypatch):
+async def test_a_pull_that_waits_for_other_downloads_is_not_abandoned(engine_url, monkeypatch):
     monkeypatch.setattr(pulls, "RESPONSE_TIMEOUT_SECONDS", STALL_SECONDS)
     monkeypatch.setattr(pulls, "STALL_TIMEOUT_SECONDS", STALL_SECONDS)
     engine = Engine(engine_url, labels={})

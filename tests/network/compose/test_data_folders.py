@@ -52,7 +52,7 @@ def compose(project, *words):
     return project.lab.swarmlet("compose", *folder, *words, errors=True, timeout=WAIT_SECONDS)
 
 
-def test_a_new_project_shares_its_subfolders_and_gets_no_files_of_the_image(lab, project, tmp_path):
+def test_nested_data_folders_are_shared_and_start_without_the_images_files(lab, project, tmp_path):
     load_image_with_logs(lab, tmp_path)
     shop = project("fresh", NESTED)
 

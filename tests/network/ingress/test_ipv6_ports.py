@@ -229,7 +229,7 @@ def test_a_task_with_ipv6_opens_no_other_port_and_gets_no_way_out(daemon):
         "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6",
     ],
 )
-def test_what_another_program_broke_in_a_task_is_repaired(daemon, damage):
+def test_external_changes_to_a_tasks_ipv6_configuration_are_repaired(daemon, damage):
     daemon.publish("red", source=pb.PORT_SOURCE_PRESERVE)
     assert daemon.give_ipv6("red", verify=True) == 0
     shell(daemon.built.tasks["red"].host, damage)

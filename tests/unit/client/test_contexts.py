@@ -57,7 +57,7 @@ def test_flags_come_before_variables_and_those_before_the_current_context():
     assert contexts.choose("", "", {}) == ("ssh://current", "current")
 
 
-def test_a_current_context_that_is_gone_is_an_error_that_can_be_mended():
+def test_a_current_context_that_is_gone_is_an_error_that_can_be_fixed():
     contexts.select("gone")
 
     assert 'context "gone" does not exist' in run("service ls", 1)

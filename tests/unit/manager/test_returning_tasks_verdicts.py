@@ -143,7 +143,7 @@ def test_a_task_is_abandoned_during_a_partition_only_if_it_can_never_return(sett
         "lost its node": (stand_in("ready", "shutdown", node_lost_at=at(-5)), True),
     },
 )
-def test_a_task_with_data_is_given_up_once_a_stand_in_may_have_run(other, may_have_run):
+def test_a_task_with_data_is_abandoned_once_a_stand_in_may_have_run(other, may_have_run):
     assert decide(SlotState([VOLUME], [lost(on="down"), other])) == ("give up lost" if may_have_run else "")
 
 
@@ -298,7 +298,7 @@ def test_a_verdict_is_dropped_if_its_inputs_have_changed_since_the_plan(node, me
         "ended by itself": ("failed", {"silent_since": at(-13)}, "node down"),
     },
 )
-def test_a_task_that_is_given_up_says_how_long_its_node_was_silent(task_state, status, error):
+def test_a_task_that_is_abandoned_says_how_long_its_node_was_silent(task_state, status, error):
     state = SlotState([], [lost(task_state, on="drained")])
     state.change(state.view.nodes, "drained", status=status)
 

@@ -51,7 +51,7 @@ def test_an_overlay_uses_the_configured_vxlan_port() -> None:
 
 
 @pytest.mark.parametrize(("asked", "mtu"), [("1400", 1350), ("0", 0), ("jumbo", 0), ("1400²", 0)])
-def test_the_mtu_option_is_that_of_the_path_if_it_is_a_number(asked: str, mtu: int) -> None:
+def test_the_overlay_mtu_is_a_numeric_mtu_option_less_the_vxlan_header(asked: str, mtu: int) -> None:
     table = make_table()
     table.networks["n1"].spec.driver_configuration.options[networks.MTU_OPTION] = asked
 

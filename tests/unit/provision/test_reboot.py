@@ -117,7 +117,7 @@ def test_nothing_reboots_unless_all_hosts_are_reached(cluster, hosts):
     assert "give that: node reboot USER@HOST" in result.stderr and hosts.restarted == []
 
 
-def test_a_leader_that_does_not_honour_shutdowns_is_refused(cluster, hosts):
+def test_a_reboot_is_refused_if_the_leader_is_too_old_to_drain_on_shutdown(cluster, hosts):
     hosts.set_version("one", "0.1.0")
 
     result = cluster.run("node", "reboot", "worker")

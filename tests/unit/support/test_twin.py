@@ -208,7 +208,7 @@ class TestJudge:
             "| `up` | lost files | | `two words FILE` |",
         ],
     )
-    def test_a_row_that_would_excuse_anything_is_refused(self, row):
+    def test_a_known_difference_with_an_incomplete_row_is_refused(self, row):
         with pytest.raises(ValueError, match="this row needs"):
             read_table(row)
 

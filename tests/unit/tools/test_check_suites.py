@@ -47,7 +47,7 @@ def test_suites_that_were_skipped_or_not_selected_are_named(tmp_path, capsys):
     ]
 
 
-def test_one_skipped_story_on_data_fails_the_run_with_its_reason(tmp_path, capsys):
+def test_one_skipped_data_scenario_fails_the_run_with_its_reason(tmp_path, capsys):
     skipped = a_case(STORY, '<skipped message="not installed: garage"/>')
 
     assert main(a_report(tmp_path, skipped)) == 1
@@ -55,7 +55,7 @@ def test_one_skipped_story_on_data_fails_the_run_with_its_reason(tmp_path, capsy
     assert f"{STORY} guards data, and was skipped: not installed: garage" in capsys.readouterr().err
 
 
-def test_a_missing_story_fails_only_the_job_of_its_suite(tmp_path):
+def test_a_missing_scenario_fails_only_the_job_of_its_suite(tmp_path):
     report = a_report(tmp_path, without=[STORY])
 
     assert main(report, ["network"]) == 1
@@ -63,7 +63,7 @@ def test_a_missing_story_fails_only_the_job_of_its_suite(tmp_path):
 
 
 @pytest.mark.parametrize("path", DATA_STORIES)
-def test_the_stories_on_data_exist(path):
+def test_the_data_scenarios_exist(path):
     assert (TESTS.parent / path).exists()
 
 

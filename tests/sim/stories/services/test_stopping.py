@@ -120,7 +120,7 @@ async def test_a_shorter_grace_period_cuts_no_running_task_short_and_the_command
 
 
 @story(swarm, stop_seconds=0.0)
-async def test_a_new_signal_reaches_the_old_tasks_only_if_they_run_the_same_program(operator):
+async def test_a_new_stop_signal_applies_to_old_tasks_only_if_the_image_is_unchanged(operator):
     def signal_for(task):
         return operator.world.hosts[task.node_id].engine.known[task.id].stop_signal
 

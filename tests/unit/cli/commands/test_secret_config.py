@@ -109,7 +109,7 @@ def test_ls_is_narrowed_and_shown_as_asked(daemon: FakeDaemon, kind: str) -> Non
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_inspect_prints_dockers_json_and_goes_on_after_a_missing_one(daemon: FakeDaemon, kind: str) -> None:
+def test_inspect_prints_dockers_json_and_continues_after_a_missing_one(daemon: FakeDaemon, kind: str) -> None:
     daemon.secrets, daemon.configs = [a_secret("key", b"")], [a_config("key", b"text")]
 
     result = daemon.run(kind, "inspect", "none", "key")
@@ -153,7 +153,7 @@ def test_pretty_inspect_is_laid_out_as_dockers(daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_rm_prints_what_it_removed_and_goes_on_after_a_refusal(daemon: FakeDaemon, kind: str) -> None:
+def test_rm_prints_what_it_removed_and_continues_after_a_refusal(daemon: FakeDaemon, kind: str) -> None:
     in_use = f"{kind} 'a' is in use by the following service: web"
     daemon.fail(f"Remove{kind.capitalize()}", (grpc.StatusCode.INVALID_ARGUMENT, in_use))
 

@@ -155,7 +155,7 @@ async def test_a_service_without_a_name_gets_one() -> None:
     validate_service_spec(service.spec, CHECKS)
 
 
-def test_an_invented_name_is_free_even_when_most_are_taken() -> None:
+def test_a_generated_service_name_is_unused_even_when_most_names_are_taken() -> None:
     name = generate_name(random.Random(1), lambda name: not name[-1].isdigit())
 
     assert name[-1].isdigit()

@@ -226,7 +226,7 @@ def test_a_step_that_fails_is_rolled_back_if_there_is_a_stable_revision(action, 
         (1, {"canary": {"tasks": 1}}, (pb.ROLLOUT_STAGE_CANARY, 2, "update in progress")),
     ],
 )
-def test_the_update_goes_on_when_its_last_step_has_succeeded(step, spec, expected):
+def test_the_update_continues_when_its_last_step_has_succeeded(step, spec, expected):
     state = planned_steps(at_steps(2, step=step, **spec), a_step(COMPLETE)).commit()
 
     gate = state.service.gate

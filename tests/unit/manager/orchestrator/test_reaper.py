@@ -251,7 +251,7 @@ REPORTED = {"err": "unhealthy", "message": "started", "endpoint_addresses": [{}]
     ("down_for", "state", "requeue"),
     [(DAY - timedelta(seconds=1), RUNNING, NOW + DAY), (DAY, ORPHANED, None), (2 * DAY, ORPHANED, None)],
 )
-def test_tasks_are_given_up_once_their_node_has_been_down_for_a_day(down_for, state, requeue):
+def test_tasks_are_abandoned_once_their_node_has_been_down_for_a_day(down_for, state, requeue):
     reaper, store = Reaper(), make_store(DOWN, TASK)
     planned(reaper, store, ("node", "a"))
 
@@ -292,7 +292,7 @@ def test_an_orphan_loses_its_addresses_and_says_if_its_node_was_removed(nodes, e
 
 
 @pytest.mark.parametrize(("nodes", "state"), [([DOWN], RUNNING), ([], ORPHANED)])
-def test_a_database_on_a_file_server_is_given_up_only_with_its_node(nodes, state):
+def test_a_database_on_a_file_server_is_abandoned_only_with_its_node(nodes, state):
     task = merged(TASK, shared_paths=["/mnt/db"])
     task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_BIND, source="/mnt/db", target="/data/db")
     store = make_store(*nodes, task)
@@ -319,7 +319,7 @@ def test_a_task_that_may_return_is_orphaned_only_when_its_node_is_removed(nodes,
         (DOWN, {"status": {"state": pb.NODE_STATE_READY}}),
     ],
 )
-def test_a_task_is_not_given_up_if_it_has_ended_or_its_node_is_back_since_the_plan(value, change):
+def test_a_task_is_not_abandoned_if_it_has_ended_or_its_node_is_back_since_the_plan(value, change):
     store = make_store(DOWN, TASK)
     edits = after_a_day(store)
 

@@ -542,7 +542,7 @@ def test_slots_in_which_nothing_serves_are_replaced_at_once_and_first() -> None:
         assert cluster.images() == ["image:2"] * 4
 
 
-def test_a_slot_that_was_given_up_is_updated_too() -> None:
+def test_a_slot_that_was_abandoned_is_updated_too() -> None:
     policy = pb.RestartPolicy(condition=pb.RESTART_CONDITION_NONE)
     with settled(a_web(2, image="crash", policy=policy)) as cluster:
         assert cluster.wanted() == []
@@ -553,7 +553,7 @@ def test_a_slot_that_was_given_up_is_updated_too() -> None:
         assert cluster.images() == ["image:2"] * 2
 
 
-def test_start_first_keeps_the_old_task_when_the_new_one_is_given_up() -> None:
+def test_start_first_keeps_the_old_task_when_the_new_one_is_abandoned() -> None:
     policy = pb.RestartPolicy(condition=pb.RESTART_CONDITION_NONE)
     service = a_web(
         3,

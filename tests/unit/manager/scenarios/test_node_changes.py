@@ -142,7 +142,7 @@ def test_tasks_of_a_node_that_stays_down_are_orphans_after_a_day() -> None:
         assert [cluster.view.tasks.get(i).status.state for i in left] == [pb.TASK_STATE_ORPHANED]
 
 
-async def test_a_node_that_returns_while_its_tasks_are_given_up_keeps_them() -> None:
+async def test_a_node_that_returns_while_its_tasks_are_abandoned_keeps_them() -> None:
     node, service = a_node(state=pb.NODE_STATE_DOWN), a_service()
     task = a_task(service, node_id=node.id)
     store = make_store(node, service, task)

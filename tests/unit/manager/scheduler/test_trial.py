@@ -85,7 +85,7 @@ async def test_a_task_keeps_its_room_if_its_successor_finds_none():
     assert found == {"db": [(1, NO_ROOM)], "web": [(1, NO_ROOM)]}
 
 
-async def test_a_slot_that_was_given_up_needs_no_room():
+async def test_a_slot_that_was_abandoned_needs_no_room():
     web = sized("web", 1, 5)
     web.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
     ended = a_task(web, 1, pb.TASK_STATE_FAILED, pb.TASK_STATE_SHUTDOWN, "a")

@@ -101,7 +101,7 @@ def test_a_tag_is_a_problem_when_its_check_fails_again():
     assert problems_of(service, tag) == [("The image of web cannot be checked", f"web:latest: {tag.error}")]
 
 
-def test_a_canary_of_a_followed_image_is_a_problem_unless_it_goes_on_by_itself():
+def test_a_canary_of_a_followed_image_is_a_problem_unless_it_continues_by_itself():
     service, tag = a_follower()
     service.previous_spec.task_template.container_spec.image = "web:latest@sha256:old"
     service.update_status.state = pb.UPDATE_STATE_HELD

@@ -83,7 +83,7 @@ async def test_an_unreachable_task_keeps_unsafe_requests_while_safe_ones_are_ret
     await asyncio.gather(late.kill(), other.kill())
 
 
-async def test_a_request_that_its_client_has_given_up_is_not_repeated(proxy: PortProxy) -> None:
+async def test_a_request_that_its_client_has_abandoned_is_not_repeated(proxy: PortProxy) -> None:
     port, requests = free_port(), []
 
     async def close_after_the_client(reader, writer):

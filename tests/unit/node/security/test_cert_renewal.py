@@ -143,7 +143,7 @@ def test_a_clock_before_the_root_asks_for_no_certificate(monkeypatch) -> None:
     assert authority.signed == 0
 
 
-async def test_a_valid_certificate_is_not_given_up_for_one_that_has_expired() -> None:
+async def test_a_valid_certificate_is_not_replaced_by_one_that_has_expired() -> None:
     cluster = Cluster()
     valid = cluster.worker()
     renewer = kept(

@@ -359,7 +359,7 @@ async def test_a_task_that_died_with_its_daemon_is_not_alive_while_the_processes
     assert not is_alive
 
 
-async def test_an_adopted_task_goes_on_although_its_program_was_removed_from_the_disk(
+async def test_an_adopted_task_continues_although_its_program_was_removed_from_the_disk(
     daemon: Daemon, tmp_path: Path
 ) -> None:
     file = Path(shutil.copy("/bin/sleep", tmp_path))
@@ -658,7 +658,7 @@ async def test_adopted_task_that_was_healthy_is_at_once_running_again(daemon: Da
     assert pid_of(adopted) > 0
 
 
-async def test_the_daemon_goes_on_while_a_killed_health_check_takes_its_time_to_end(
+async def test_the_daemon_continues_while_a_killed_health_check_takes_its_time_to_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop, kill, killed = asyncio.get_running_loop(), os.killpg, asyncio.Event()

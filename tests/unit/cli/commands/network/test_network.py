@@ -216,7 +216,7 @@ def test_verbose_inspect_lists_the_services_and_tasks_on_the_network(networked: 
     }
 
 
-def test_rm_prints_what_it_removed_and_goes_on_after_a_refusal(networked: FakeDaemon) -> None:
+def test_rm_prints_what_it_removed_and_continues_after_a_refusal(networked: FakeDaemon) -> None:
     in_use = "network front is in use by service web"
     networked.fail("RemoveNetwork", (grpc.StatusCode.FAILED_PRECONDITION, in_use))
 

@@ -200,7 +200,7 @@ def test_two_writes_have_two_operation_ids(daemon: FakeDaemon) -> None:
     assert first.operation_id != second.operation_id
 
 
-def test_a_cluster_without_a_leader_is_given_up_after_the_timeout(daemon: FakeDaemon) -> None:
+def test_a_cluster_without_a_leader_is_abandoned_after_the_timeout(daemon: FakeDaemon) -> None:
     daemon.fail("ListServices", *[(grpc.StatusCode.UNAVAILABLE, "the swarm has no leader")] * 1000)
 
     result = daemon.run("--timeout", "300ms", "service", "ls")

@@ -37,7 +37,7 @@ def test_untracked_builds_and_settings_are_sent_but_local_data_is_not(shop):
     )
 
 
-def test_local_uploads_that_appear_later_change_nothing(shop):
+def test_ignored_uploads_added_after_a_deployment_are_not_sent(shop):
     commit(shop, {".gitignore": "uploads\n", "site/main.py": ""})
     first = mounting(shop, "./site:/app")
 
