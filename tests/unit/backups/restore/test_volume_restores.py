@@ -18,6 +18,7 @@ from swarmlet.rules.data.volumes import VolumeKey, is_moving
 from swarmlet.util.task_set import cancel
 from tests.builders import GIB, NOW, a_cluster, a_task, make_store
 from tests.unit.backups.builders import DUMP, FILES, a_host, a_user
+from tests.unit.store_fixture import StoreFixture
 
 UPLOADS, FILLED, KEPT = VolumeKey("uploads"), "uploads.swarmlet-restore", kept_name("uploads", NOW)
 
@@ -27,7 +28,7 @@ def a_claim(name, node="a"):
     return pb.VolumeClaim(id=VolumeKey(name).claim_id, spec=spec, has_data=True)
 
 
-class Swarm:
+class Swarm(StoreFixture):
     """Is restic, the nodes a and b, and the leader's mover. `disks` has the content of each volume."""
 
     def __init__(self, *objects, on_a=("uploads",), snapshots=(DUMP, FILES), **cluster):
@@ -40,7 +41,7 @@ class Swarm:
         nodes = [a_host(name, *volumes) for name, volumes in self.disks.items()]
         for node in nodes:
             node.description.feature_level = FEATURE_LEVEL
-        self.store = make_store(a_cluster(feature_level=FEATURE_LEVEL, **cluster), *nodes, *objects)
+        super().__init__(make_store(a_cluster(feature_level=FEATURE_LEVEL, **cluster), *nodes, *objects))
         self.restores = Restores(self.store, self, None, self, lambda: NOW, random.Random(1))
 
     async def run(self, arguments, *, node_id, mounts):

@@ -28,16 +28,18 @@ from tests.builders import NOW
 from tests.sim.harness.world.clock import run_virtually
 from tests.unit.ca.builders import MANAGER, WORKER
 from tests.unit.control.fixtures import AuthorityFixture, an_office
+from tests.unit.store_fixture import StoreFixture
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 AWAY = "was away for too long"
 
 
-class Swarm:
+class Swarm(StoreFixture):
     """Its certificates last for two hours, and so does the grace period."""
 
     def __init__(self, fixture: AuthorityFixture) -> None:
-        self.store, self.authority, self.cluster = fixture.store, fixture.authority, fixture.cluster
+        super().__init__(fixture.store)
+        self.authority, self.cluster = fixture.authority, fixture.cluster
         self.tokens = fixture.cluster.join_tokens
         self.authority.now = self.now
         self._loop_began = asyncio.get_running_loop().time()
@@ -68,15 +70,10 @@ class Swarm:
 
     async def report(self, identity: Identity) -> None:
         await self.edit(
-            identity, lambda node: node.description.certificate_expires_at.FromDatetime(identity.not_after)
+            pb.Node,
+            identity.node_id,
+            lambda node: node.description.certificate_expires_at.FromDatetime(identity.not_after),
         )
-
-    async def edit(self, identity: Identity, change: Callable[[pb.Node], object]) -> None:
-        def edit(transaction) -> None:
-            with transaction.edit(transaction.get(pb.Node, identity.node_id)) as node:
-                change(node)
-
-        await self.store.update(edit)
 
     async def renew(self, identity: Identity, token: str = "") -> Identity:
         key, csr = new_key_and_csr()
@@ -264,7 +261,7 @@ async def test_a_certificate_signed_by_a_worker_is_refused(swarm: Swarm, worker:
 async def test_a_join_token_renews_an_expired_node_with_its_id_role_and_labels(
     swarm: Swarm, worker: Identity
 ) -> None:
-    await swarm.edit(worker, lambda node: node.spec.labels.update(disk="ssd"))
+    await swarm.edit(pb.Node, worker.node_id, lambda node: node.spec.labels.update(disk="ssd"))
     await swarm.run(3 * HOUR)
     await swarm.assert_refused(worker, "invalid join token", swarm.tokens.worker[:-4] + "aaaa")
 
@@ -277,7 +274,7 @@ async def test_a_join_token_renews_an_expired_node_with_its_id_role_and_labels(
 @scenario
 async def test_an_expired_manager_cannot_renew_with_the_worker_token(swarm: Swarm, worker: Identity) -> None:
     await swarm.run(3 * HOUR)
-    await swarm.edit(worker, lambda node: setattr(node.spec, "role", MANAGER))
+    await swarm.edit(pb.Node, worker.node_id, lambda node: setattr(node.spec, "role", MANAGER))
 
     await swarm.assert_refused(worker, "needs the managers' join token", swarm.tokens.worker)
     assert (await swarm.renew(worker, swarm.tokens.manager)).is_valid(swarm.now())
@@ -298,7 +295,7 @@ async def test_a_replayed_request_gets_no_unlock_key(swarm: Swarm, worker: Ident
         csr = new_key_and_csr()[1]
         request = pb.IssueCertificateRequest(csr_pem=csr, renewal=renewal_proof.prove(identity, csr))
         await swarm.authority.issue(request, "10.0.0.2")
-        await swarm.edit(identity, lambda node: setattr(node.spec, "role", MANAGER))
+        await swarm.edit(pb.Node, identity.node_id, lambda node: setattr(node.spec, "role", MANAGER))
 
         replayed = await swarm.authority.issue(request, "10.0.0.3")
         connected = await swarm.authority.renew(
@@ -313,7 +310,7 @@ async def test_a_replayed_request_gets_no_unlock_key(swarm: Swarm, worker: Ident
 @scenario
 async def test_a_demoted_manager_returns_as_a_worker(swarm: Swarm, _: Identity) -> None:
     manager = await swarm.join(swarm.tokens.manager)
-    await swarm.edit(manager, lambda node: setattr(node.spec, "role", WORKER))
+    await swarm.edit(pb.Node, manager.node_id, lambda node: setattr(node.spec, "role", WORKER))
     await swarm.back_after(400 * DAY)
 
     assert (await swarm.renew(manager)).role == WORKER
@@ -326,7 +323,7 @@ async def test_restoring_an_old_backup_grants_no_grace_period(swarm: Swarm, work
         swarm.store.view, node_id="new", address="a:1", hostname="h", now=swarm.now(), rng=random.Random(5)
     )
     node = next(c.object.node for c in restored.changes if c.object.node.id == worker.node_id)
-    await swarm.edit(worker, lambda stored: stored.CopyFrom(node))
+    await swarm.edit(pb.Node, worker.node_id, lambda stored: stored.CopyFrom(node))
 
     await swarm.run(MINUTE)
 
@@ -341,7 +338,7 @@ async def test_a_node_that_an_older_leader_marked_expired_renews_only_if_marked_
     for identity, down_after in ((lost, HOUR), (long_ago, DAY), (just_now, 400 * DAY)):
         status = pb.NodeStatus(state=pb.NODE_STATE_DOWN, message=CERTIFICATE_EXPIRED)
         status.down_since.FromDatetime(NOW + down_after)
-        await swarm.edit(identity, lambda node, status=status: node.status.CopyFrom(status))
+        await swarm.edit(pb.Node, identity.node_id, lambda node, status=status: node.status.CopyFrom(status))
 
     await swarm.back_after(400 * DAY + HOUR)
 

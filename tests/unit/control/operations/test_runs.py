@@ -20,16 +20,18 @@ from tests.builders import NOW, a_network, a_service, a_task
 from tests.sim.harness.world.clock import run_virtually
 from tests.unit.control.fakes import a_spec
 from tests.unit.control.volumes import a_database, fixture_with
+from tests.unit.store_fixture import StoreFixture
 
 OUTPUTS = [pb.ExecOutput(started={}), pb.ExecOutput(stdout=b"hello"), pb.ExecOutput(exit_code=3)]
 
 
-class Swarm:
+class Swarm(StoreFixture):
     """The test is the scheduler and the agent of the one-off task."""
 
     def __init__(self, *objects, level=FEATURE_LEVEL):
         fixture = fixture_with(*objects, level=level)
-        self.store, self.agents = fixture.store, fixture.agents
+        super().__init__(fixture.store)
+        self.agents = fixture.agents
         self.agents.answers = {node: [pb.AgentAnswer(exec=each) for each in OUTPUTS] for node in "ab"}
         self.runs = Runs(self.store, self.agents, CHECKS, now=lambda: NOW, rng=random.Random(1))
 
@@ -51,11 +53,8 @@ class Swarm:
         return call
 
     async def change(self, stored, **fields):
-        def edit(transaction):
-            with transaction.edit(transaction.get(type(stored), stored.id)) as changed:
-                changed.MergeFrom(type(stored)(**fields))
-
-        await self.store.update(edit)
+        kind = type(stored)
+        await self.edit(kind, stored.id, lambda changed: changed.MergeFrom(kind(**fields)))
 
     async def run(self, **fields):
         call = await self.begin(**fields)

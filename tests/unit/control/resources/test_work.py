@@ -15,15 +15,17 @@ from swarmlet.rules.commands.records import LEASE_SECONDS, RESUME_SECONDS
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_cluster, a_node
 from tests.unit.control.fakes import a_spec, make_fixture
+from tests.unit.store_fixture import StoreFixture
 
 FINISHED, FAILED, INTERRUPTED = pb.WORK_STATE_FINISHED, pb.WORK_STATE_FAILED, pb.WORK_STATE_INTERRUPTED
 
 
-class Swarm:
+class Swarm(StoreFixture):
     def __init__(self, *objects, level=WORK_LEVEL):
         nodes = (a_node(name, id=name) for name in ("one", "two"))
         self.fixture = make_fixture(a_cluster(feature_level=level), *nodes, *objects)
-        self.view, self.now = self.fixture.store.view, NOW
+        super().__init__(self.fixture.store)
+        self.now = NOW
         self.fixture.control.now = lambda: self.now
         self.control = self.fixture.control.by(pb.Author(kind="user", name="ann"))
 

@@ -11,15 +11,15 @@ from swarmlet.https.certificates.issuer import keep_certificates
 from swarmlet.store.certificates import certificate_for
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_secret, a_service, make_store
+from tests.unit.store_fixture import StoreFixture
 
 
-class Leader:
+class Leader(StoreFixture):
     def __init__(self, outside, now, settings):
         root = RootCA.create(now())
         stored = pb.RootCA(certificate_pem=root.certificate_pem, private_key_pem=root.private_key_pem)
         cluster = a_cluster(feature_level=FEATURE_LEVEL, root_ca=stored, spec=pb.ClusterSpec(acme=settings))
-        self.store = make_store(cluster, now=now)
-        self.view = self.store.view
+        super().__init__(make_store(cluster, now=now))
         self.now = now
         self._outside = outside
         self.task = None
@@ -39,11 +39,7 @@ class Leader:
         await self.store.update(lambda tx: tx.delete(pb.Service, host))
 
     async def change_cluster(self, change):
-        def update(tx):
-            with tx.edit(tx.view.cluster()) as cluster:
-                change(cluster)
-
-        await self.store.update(update)
+        await self.edit(pb.Cluster, self.view.cluster().id, change)
 
     async def use_secret(self, field, text, **settings):
         """Creates or changes the secret of a field of the ACME settings, and sets further fields."""
@@ -67,13 +63,10 @@ class Leader:
         return state_of(certificate_for(self.view, host), self.now())
 
     async def until(self, condition, seconds=60):
-        with self.store.watching() as watcher:
-            try:
-                async with asyncio.timeout(seconds):
-                    while not condition():
-                        await watcher.next()
-            except TimeoutError:
-                raise AssertionError([str(state_of(c, self.now())) for c in self.view.certificates]) from None
+        try:
+            await super().until(condition, seconds)
+        except TimeoutError:
+            raise AssertionError([str(state_of(c, self.now())) for c in self.view.certificates]) from None
 
     async def valid(self, host, seconds=60):
         await self.until(lambda: self.state(host).word == "valid", seconds)

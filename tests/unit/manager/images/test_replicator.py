@@ -15,6 +15,7 @@ from swarmlet.manager.images import replicator as image_replicator
 from swarmlet.manager.images.replicator import ImageReplicator
 from tests.builders import NOW, a_cluster, a_node, a_service, a_task
 from tests.unit.control.fakes import a_spec, created, make_fixture
+from tests.unit.store_fixture import StoreFixture
 
 AMD64 = "linux/amd64"
 
@@ -33,13 +34,13 @@ def a_push(version):
     return pb.PushImageRequest(spec=spec, platform=AMD64, layers=layers, layer_bytes=[990, 10])
 
 
-class Swarm:
+class Swarm(StoreFixture):
     """Nodes a to d, and one of another platform. A node with any image has the lowest layer."""
 
     def __init__(self, level=LAST_GOOD_LEVEL):
         nodes = [an_engine("arm", "aarch64"), *map(an_engine, "abcd")]
         self.fixture = make_fixture(a_cluster(feature_level=level), *nodes)
-        self.store, self.view = self.fixture.store, self.fixture.store.view
+        super().__init__(self.fixture.store)
         self.now = NOW
         self.transfers = ImageTransfers(self.store, self, lambda: self.now)
         self.received, self.broken, self.full = [], set(), set()
@@ -66,11 +67,11 @@ class Swarm:
                 yield pb.AgentAnswer(image=pb.ImageAnswer(mismatch="its layer is changed"))
                 raise FailedPrecondition("its layer is changed")
             self.received.append((node_id, data))
-            await self.edit(node_id, lambda node: node.description.pushed_images.append(call.name))
+            await self.edit(pb.Node, node_id, lambda node: node.description.pushed_images.append(call.name))
         elif operation == "remove":
-            await self.edit(node_id, lambda node: node.description.pushed_images.remove(call.name))
+            await self.edit(pb.Node, node_id, lambda node: node.description.pushed_images.remove(call.name))
         else:
-            await self.edit(node_id, lambda node: node.spec.labels.update(rejected=call.reject))
+            await self.edit(pb.Node, node_id, lambda node: node.spec.labels.update(rejected=call.reject))
         yield pb.AgentAnswer(image=pb.ImageAnswer(is_done=True))
 
     async def push(self, version, *, first=None, breaks=False):
@@ -84,13 +85,6 @@ class Swarm:
         self.received.clear()
         return [response async for response in self.transfers.push(requests())]
 
-    async def edit(self, node_id, change):
-        def write(tx):
-            with tx.edit(tx.get(pb.Node, node_id)) as changed:
-                change(changed)
-
-        await self.store.update(write)
-
     async def assign(self, version, node_id):
         service = a_service()
         task = a_task(service, 1)
@@ -101,14 +95,11 @@ class Swarm:
     def holders(self, version):
         return "".join(sorted(node.id for node in holders_of(self.view, a_push(version).spec.name)))
 
-    async def until(self, is_so):
+    async def until(self, condition, seconds=30):
         """Runs the controller meanwhile."""
         running = asyncio.create_task(ImageReplicator(self.store, self.transfers, lambda: self.now).run())
         try:
-            with self.store.watching(lambda change: True) as watcher:
-                async with asyncio.timeout(30):
-                    while not is_so():
-                        await watcher.next()
+            await super().until(condition, seconds)
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
@@ -185,7 +176,7 @@ async def test_the_copy_of_a_lost_node_is_replaced_from_a_node_that_answers(swar
     await swarm.push(1)
     swarm.broken.add(("b", "export"))
 
-    await swarm.edit("a", lambda node: setattr(node.status, "state", pb.NODE_STATE_DOWN))
+    await swarm.edit(pb.Node, "a", lambda node: setattr(node.status, "state", pb.NODE_STATE_DOWN))
 
     await swarm.until(lambda: swarm.holders(1) == "bcd")
     assert swarm.received[-1] == ("d", b"from c")
@@ -239,7 +230,9 @@ async def test_a_node_with_a_full_disk_deletes_only_images_that_three_other_node
         await swarm.push(version)
     await swarm.transfers.copy(a_push(2).spec.name, "d")
 
-    await swarm.edit("a", lambda node: node.description.disk.CopyFrom(pb.Disk(size_bytes=100, free_bytes=5)))
+    await swarm.edit(
+        pb.Node, "a", lambda node: node.description.disk.CopyFrom(pb.Disk(size_bytes=100, free_bytes=5))
+    )
 
     await swarm.until(lambda: swarm.holders(2) == "bcd")
     assert swarm.holders(1) == "abc"
@@ -261,14 +254,14 @@ async def test_a_refused_copy_is_fetched_elsewhere_and_reported_until_it_is_remo
     assert swarm.view.pushed_images.by_name(name).refused_copies == {
         "a": "node d refused the copy on node a: its layer is changed"
     }
-    await swarm.edit("a", lambda node: node.description.pushed_images.remove(name))
+    await swarm.edit(pb.Node, "a", lambda node: node.description.pushed_images.remove(name))
     await swarm.until(lambda: not swarm.view.pushed_images.by_name(name).refused_copies)
 
 
 async def test_a_node_with_a_changed_copy_cannot_keep_a_push_from_uploading(swarm):
     await swarm.push(1)
     for node_id in "bc":
-        await swarm.edit(node_id, lambda node: node.description.ClearField("pushed_images"))
+        await swarm.edit(pb.Node, node_id, lambda node: node.description.ClearField("pushed_images"))
     swarm.changed.add("a")
     with pytest.raises(FailedPrecondition, match="refused the copy on node a"):
         await swarm.push(1)

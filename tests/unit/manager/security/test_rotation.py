@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import pytest
 
@@ -11,8 +10,8 @@ from swarmlet.api import pb
 from swarmlet.ca import rotation
 from swarmlet.ca.root import RootCA
 from swarmlet.manager.security.rotation import ROOT_ROTATION
-from swarmlet.store.store import Store
 from tests.builders import NOW, a_node, make_store
+from tests.unit.store_fixture import StoreFixture
 
 OLD, NEW, OTHER = (RootCA.create(NOW) for _ in range(3))
 BOTH = OLD.certificate_pem + NEW.certificate_pem
@@ -37,10 +36,7 @@ READY = node("n1", BOTH, OLD)
 CERTIFIED = node("n1", BOTH, NEW)
 
 
-@dataclass
-class Swarm:
-    store: Store
-
+class Swarm(StoreFixture):
     @property
     def cluster(self) -> pb.Cluster:
         cluster = self.store.view.cluster()

@@ -16,6 +16,7 @@ from swarmlet.rules.data.volumes import VolumeKey, is_moving, reported_mark
 from tests.builders import NOW, a_cluster
 from tests.unit.control.fakes import make_fixture
 from tests.unit.control.volumes import a_host
+from tests.unit.store_fixture import StoreFixture
 
 
 def a_new_host(name, **fields):
@@ -25,14 +26,14 @@ def a_new_host(name, **fields):
     return node
 
 
-class Swarm:
+class Swarm(StoreFixture):
     """Nodes a and b have the volume, and report their marks."""
 
     def __init__(self):
         self.fixture = make_fixture(
             a_cluster(feature_level=VOLUME_SAFEGUARDS_LEVEL), a_new_host("a"), a_new_host("b")
         )
-        self.store, self.view = self.fixture.store, self.fixture.store.view
+        super().__init__(self.fixture.store)
         self.calls, self.errors = [], []
 
     async def call(self, node_id, request, inputs=None, *, seconds):
@@ -41,20 +42,15 @@ class Swarm:
         if self.errors:
             raise self.errors.pop()
         if call.HasField("mark"):
-            await self.edit(node_id, lambda node: node.description.volumes.superseded.append(call.mark))
+            await self.edit(
+                pb.Node, node_id, lambda node: node.description.volumes.superseded.append(call.mark)
+            )
         elif call.HasField("unmark"):
-            await self.edit(node_id, lambda node: node.description.volumes.ClearField("superseded"))
+            await self.edit(pb.Node, node_id, lambda node: node.description.volumes.ClearField("superseded"))
         yield pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True))
 
-    async def edit(self, node_id, change):
-        def write(tx):
-            with tx.edit(tx.get(pb.Node, node_id)) as changed:
-                change(changed)
-
-        await self.store.update(write)
-
     async def set_state(self, node_id, state):
-        await self.edit(node_id, lambda node: setattr(node.status, "state", state))
+        await self.edit(pb.Node, node_id, lambda node: setattr(node.status, "state", state))
 
     async def claim_for(self, node, *, force=False):
         await self.fixture.control.claim_volume(pb.ClaimVolumeRequest(name="data", node=node, force=force))
@@ -71,12 +67,6 @@ class Swarm:
 
     def marked(self):
         return [node.id for node in self.view.nodes if reported_mark(node, "data")]
-
-    async def until(self, is_so):
-        with self.store.watching(lambda change: True) as watcher:
-            async with asyncio.timeout(10):
-                while not is_so():
-                    await watcher.next()
 
 
 @pytest.fixture
