@@ -10,7 +10,7 @@ from swarmlet.backups import snapshots
 from swarmlet.backups.scheduled.runner import BackupRunner
 from swarmlet.control.operations import volume_companions, volume_moves
 from swarmlet.manager.scheduler import predecessors
-from tests.sim.harness.runs.dataruns import data_schedule
+from tests.sim.harness.runs.data_runs import data_schedule
 from tests.sim.harness.runs.schedule import Step
 from tests.sim.harness.runs.search import play
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.harness.runs.clusterruns import ClusterRun
-from tests.sim.harness.runs.clusterschedule import cluster_schedule
-from tests.sim.harness.runs.raftruns import raft_run, raft_schedule
+from tests.sim.harness.runs.cluster_runs import ClusterRun
+from tests.sim.harness.runs.cluster_schedule import cluster_schedule
+from tests.sim.harness.runs.raft_runs import raft_run, raft_schedule
 from tests.sim.harness.runs.schedule import Schedule
 from tests.sim.harness.runs.search import gist
 from tests.sim.harness.runs.shrink import Shrinking

@@ -29,7 +29,7 @@ from swarmlet.transport.ttrpc.blocking import Stub
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
 from tests.sim.harness.operators.terminal import Result, Terminal
-from tests.sim.harness.runs.clusterruns import exceptions_are_violations
+from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.world.clusterworld import ClusterWorld
 from tests.sim.harness.world.volumes import VolumeEngine
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from tests.sim.harness.operators.terminal import Result, Terminal
-from tests.sim.harness.runs.clusterruns import make_fault
+from tests.sim.harness.runs.cluster_runs import make_fault
 from tests.sim.harness.runs.schedule import Step
 from tests.sim.harness.world.clusterworld import RESTART_SECONDS, ClusterWorld
 

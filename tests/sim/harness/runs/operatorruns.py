@@ -1,7 +1,7 @@
 """An operator's work on a stack: one seed is one series of real commands, and of faults during them.
 
 `operatorschedule` makes the series, `stack_operator` and `data_operator` carry it out in a `terminal`, and
-`deployment_invariants` and `volumes` judge it. For a Compose project, these are `projectschedule`,
+`deployment_invariants` and `volumes` judge it. For a Compose project, these are `project_schedule`,
 `project_operator` and `ledger`.
 """
 
@@ -16,7 +16,7 @@ from tests.sim.harness.checks.ledger import DatabaseEngine
 from tests.sim.harness.operators.data_operator import DataOperator
 from tests.sim.harness.operators.project_operator import ProjectOperator
 from tests.sim.harness.operators.shop import ShopEngine
-from tests.sim.harness.runs.clusterruns import exceptions_are_violations
+from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.world.clusterworld import ClusterWorld
 

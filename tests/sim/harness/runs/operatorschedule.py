@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tests.sim.harness.operators.shop import HEALTHY, STARTED
-from tests.sim.harness.runs.clusterschedule import random_fault
+from tests.sim.harness.runs.cluster_schedule import random_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
 
 COMMANDS = 7

@@ -19,19 +19,19 @@ import structlog
 
 from tests.sim.harness.operators import operator_mutants
 from tests.sim.harness.raft import mutants
-from tests.sim.harness.runs.badreleaseruns import bad_release_schedule, play_bad_releases
-from tests.sim.harness.runs.budgetruns import budget_schedule, play_budget, release_schedule
-from tests.sim.harness.runs.clusterruns import ClusterRun
-from tests.sim.harness.runs.clusterschedule import cluster_schedule
-from tests.sim.harness.runs.dataruns import DataRun, data_schedule
-from tests.sim.harness.runs.gapruns import gap_schedule, play_gaps
+from tests.sim.harness.runs.bad_release_runs import bad_release_schedule, play_bad_releases
+from tests.sim.harness.runs.budget_runs import budget_schedule, play_budget, release_schedule
+from tests.sim.harness.runs.cluster_runs import ClusterRun
+from tests.sim.harness.runs.cluster_schedule import cluster_schedule
+from tests.sim.harness.runs.data_runs import DataRun, data_schedule
 from tests.sim.harness.runs.historyruns import HistoryRun, history_schedule
 from tests.sim.harness.runs.operatorruns import OperatorRun
 from tests.sim.harness.runs.operatorschedule import operator_schedule
-from tests.sim.harness.runs.placementschedule import placement_schedule
-from tests.sim.harness.runs.projectschedule import project_schedule
-from tests.sim.harness.runs.raftruns import play_raft, raft_schedule, weak_power_schedule
-from tests.sim.harness.runs.raftweather import play_weather, weather_schedule
+from tests.sim.harness.runs.partition_runs import gap_schedule, play_gaps
+from tests.sim.harness.runs.placement_schedule import placement_schedule
+from tests.sim.harness.runs.project_schedule import project_schedule
+from tests.sim.harness.runs.raft_degraded_runs import play_weather, weather_schedule
+from tests.sim.harness.runs.raft_runs import play_raft, raft_schedule, weak_power_schedule
 from tests.sim.harness.runs.schedule import Schedule
 from tests.sim.harness.spread.run import SpreadRun, spread_schedule
 from tests.sim.harness.transactions.run import play_transactions, transaction_schedule

@@ -23,7 +23,7 @@ from swarmlet.api.errors import SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from tests.sim.harness.data_histories.repository import Repository
-from tests.sim.harness.runs.clusterruns import exceptions_are_violations
+from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.story import run_story
 from tests.sim.harness.transactions.requests import Command, Incident

@@ -11,7 +11,7 @@ import pytest
 
 from swarmlet.api import pb
 from tests.sim.harness.operators.web_operator import OneShotEngine, WebOperator
-from tests.sim.harness.runs.clusterruns import exceptions_are_violations
+from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.story import story
 from tests.sim.harness.world.clusterworld import ClusterWorld
 from tests.simulated import Behaviour

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.sim.harness.raft.raft_world import World
-from tests.sim.harness.runs.raftweather import writes_succeed
+from tests.sim.harness.runs.raft_degraded_runs import writes_succeed
 from tests.sim.harness.world.clock import run_virtually
 from tests.sim.stories.raft.elections import elected, replaced_within
 

@@ -1,4 +1,4 @@
-"""`--max-unavailable` against every planned act, with the real commands. `budgetruns` searches further."""
+"""`--max-unavailable` against every planned act, with the real commands. `budget_runs` searches further."""
 
 from __future__ import annotations
 

@@ -15,8 +15,8 @@ from tests.sim.harness.operators.member_operator import (
     member_file,
     operating,
 )
-from tests.sim.harness.runs.clusterruns import make_fault
-from tests.sim.harness.runs.clusterschedule import random_fault
+from tests.sim.harness.runs.cluster_runs import make_fault
+from tests.sim.harness.runs.cluster_schedule import random_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
 
 SECONDS = 90.0

@@ -11,7 +11,7 @@ import random
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from tests.sim.harness.runs.clusterruns import exceptions_are_violations, make_fault
+from tests.sim.harness.runs.cluster_runs import exceptions_are_violations, make_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.world.clusterworld import ClusterWorld

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.sim.harness.checks.containment_invariants import ContainmentChecker
 from tests.sim.harness.operators.member_operator import MemberOperator, operating
-from tests.sim.harness.runs.clusterruns import make_fault
+from tests.sim.harness.runs.cluster_runs import make_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
 
 SECONDS = 100.0

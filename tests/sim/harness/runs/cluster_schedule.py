@@ -1,4 +1,4 @@
-"""Generates the faults and user requests of a cluster from a seed, for `clusterruns`."""
+"""Generates the faults and user requests of a cluster from a seed, for `cluster_runs`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Services with every rule of placement, in a cluster whose faults meet drains, updates and scaling.
 
-Played by `clusterruns`. Most faults last long enough for a node to be Down, and come with a user request.
+Played by `cluster_runs`. Most faults last long enough for a node to be Down, and come with a user request.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from swarmlet.api import pb
-from tests.sim.harness.runs.clusterschedule import random_fault
+from tests.sim.harness.runs.cluster_schedule import random_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.world.clusterworld import ZONES
 from tests.sim.harness.world.engine import WORK

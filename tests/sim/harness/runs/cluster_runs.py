@@ -17,7 +17,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from tests.sim.harness.checks.final_checks import broken_promises, differences
 from tests.sim.harness.checks.registers import Registers
-from tests.sim.harness.runs.clusterschedule import cluster_schedule
+from tests.sim.harness.runs.cluster_schedule import cluster_schedule
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.world.clusterworld import ZONES, ClusterWorld, run_in
 from tests.sim.harness.world.engine import BAD_IMAGES, Engine
