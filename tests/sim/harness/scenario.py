@@ -14,7 +14,7 @@ from typing import Any
 from swarmlet.api import pb, taskstate
 from tests.sim.harness.checks.final_checks import broken_promises, differences
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
-from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
+from tests.sim.harness.world.cluster_world import ClusterWorld, run_in
 from tests.sim.harness.world.users import Promises, User, Watching
 
 TIMEOUT_SECONDS = 60.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.harness.operators import operator_mutants as mutants
-from tests.sim.harness.runs.historyruns import history_schedule
+from tests.sim.harness.runs.history_runs import history_schedule
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.runs.search import broken, play
 from tests.sim.harness.runs.shrink import Shrinking

@@ -13,7 +13,7 @@ from swarmlet.raft.syncwatch import SyncWatch
 from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.world.clock import run_virtually
 from tests.sim.harness.world.cluster_hosts import SimManager
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 
 
 def violations_after(act: Callable[[ClusterWorld, SimManager], Awaitable[None]]) -> list[str]:

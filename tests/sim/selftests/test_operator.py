@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.harness.operators import operator_mutants as mutants
 from tests.sim.harness.operators.shop import HEALTHY, STARTED
-from tests.sim.harness.runs.operatorschedule import operator_schedule
+from tests.sim.harness.runs.operator_schedule import operator_schedule
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.runs.search import broken, play
 

@@ -10,7 +10,7 @@ from swarmlet.manager.scheduler import predecessors, scheduler
 from swarmlet.placement.filters import FILTERS, Pipeline
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.world.clock import run_virtually
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.engine import LONG_JOB
 from tests.sim.harness.world.users import a_spec
 from tests.sim.harness.world.volumes import VolumeEngine

@@ -25,7 +25,7 @@ from tests.sim.harness.operators.shop import (
     ShopEngine,
     StackFiles,
 )
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 
 
 @dataclass(frozen=True)

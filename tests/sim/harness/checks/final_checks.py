@@ -13,7 +13,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables, kind_of, slot_key
 from tests.sim.harness.checks import task_facts as facts
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.users import Promises, Watching
 
 _UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)

@@ -18,7 +18,7 @@ from swarmlet.rules.data.volumes import volume_names
 from swarmlet.rules.nodes.constraints import node_matches
 from tests.sim.harness.data_histories.model import NOT_DUMPED, Backup, Rows
 from tests.sim.harness.world.cluster_hosts import EPOCH
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.volumes import Copy
 
 TRANSFER_SECONDS = 1.0

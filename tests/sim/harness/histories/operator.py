@@ -20,7 +20,7 @@ from tests.sim.harness.histories.records import Record, Service, Snapshot
 from tests.sim.harness.histories.settings import SECRET, Settings
 from tests.sim.harness.operators.operator_base import Operator
 from tests.sim.harness.world.cluster_hosts import EPOCH
-from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
+from tests.sim.harness.world.cluster_world import ClusterWorld, run_in
 from tests.sim.harness.world.registry import digest
 
 STACK = "shop"

@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from tests.sim.harness.checks.ledger import SHARE
 from tests.sim.harness.operators.project_operator import deployed
 from tests.sim.harness.runs.search import without_collection
-from tests.sim.harness.world.clusterworld import run_in
+from tests.sim.harness.world.cluster_world import run_in
 from tests.sim.harness.world.volumes import Copy
 
 

@@ -30,7 +30,7 @@ from tests.sim.harness.operators import lockstep
 from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
 from tests.sim.harness.operators.terminal import Result, Terminal
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.volumes import VolumeEngine
 
 KILLED = 137

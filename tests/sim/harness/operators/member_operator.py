@@ -27,7 +27,7 @@ from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
 from tests.sim.harness.operators.terminal import Result
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.world.cluster_hosts import EPOCH
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.volumes import VolumeEngine
 from tests.simulated import Behaviour
 

@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from tests.sim.harness.operators.terminal import Result, Terminal
 from tests.sim.harness.runs.cluster_runs import make_fault
 from tests.sim.harness.runs.schedule import Step
-from tests.sim.harness.world.clusterworld import RESTART_SECONDS, ClusterWorld
+from tests.sim.harness.world.cluster_world import RESTART_SECONDS, ClusterWorld
 
 SETTLE_SECONDS = 90.0
 COMMAND_TIMEOUT_SECONDS = 900.0

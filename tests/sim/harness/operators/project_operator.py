@@ -29,7 +29,7 @@ from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
 from tests.sim.harness.operators.terminal import Result
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.runs.schedule import Step
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.volumes import COPY_SECONDS, Copy
 
 STACK = "shop"

@@ -11,7 +11,7 @@ from swarmlet.client.remote import session
 from swarmlet.provision import remove, upgrade
 from swarmlet.provision.host import Host
 from tests.sim.harness.operators import lockstep
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 
 REBOOT_SECONDS = 20.0
 """Long enough for tasks to move, as they do when a host shuts down."""

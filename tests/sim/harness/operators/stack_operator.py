@@ -27,7 +27,7 @@ from tests.sim.harness.operators.shop import (
 )
 from tests.sim.harness.operators.terminal import Result
 from tests.sim.harness.runs.schedule import Step
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 
 STEADY_TIMEOUT_SECONDS = 8.0
 """How long the operator waits for a steady swarm: one with a crashing image never is."""

@@ -39,7 +39,7 @@ from swarmlet.transport.ttrpc.server import Server
 from tests.command_modules import COMMAND_MODULES
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.world.cluster_hosts import SimManager, manager_on
-from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
+from tests.sim.harness.world.cluster_world import ClusterWorld, run_in
 from tests.sim.harness.world.processes import Process
 from tests.sim.harness.world.transports import Listener, dial
 

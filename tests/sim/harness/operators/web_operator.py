@@ -11,7 +11,7 @@ import yaml
 from swarmlet.api.taskstate import is_running
 from tests.sim.harness.operators.operator_base import WAIT_TIMEOUT, Operator
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.engine import Engine
 from tests.simulated import Behaviour
 

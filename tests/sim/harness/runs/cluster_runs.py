@@ -19,7 +19,7 @@ from tests.sim.harness.checks.final_checks import broken_promises, differences
 from tests.sim.harness.checks.registers import Registers
 from tests.sim.harness.runs.cluster_schedule import cluster_schedule
 from tests.sim.harness.runs.schedule import Schedule, Step
-from tests.sim.harness.world.clusterworld import ZONES, ClusterWorld, run_in
+from tests.sim.harness.world.cluster_world import ZONES, ClusterWorld, run_in
 from tests.sim.harness.world.engine import BAD_IMAGES, Engine
 from tests.sim.harness.world.engine_faults import ENGINE_FAULTS
 from tests.sim.harness.world.processes import Process

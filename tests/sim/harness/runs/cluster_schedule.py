@@ -8,7 +8,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from tests.sim.harness.runs.schedule import Schedule, Step
-from tests.sim.harness.world.clusterworld import ZONES
+from tests.sim.harness.world.cluster_world import ZONES
 from tests.sim.harness.world.engine import BAD_IMAGES, GOOD_IMAGES
 from tests.sim.harness.world.engine_faults import engine_faults
 

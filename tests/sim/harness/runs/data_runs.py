@@ -1,4 +1,4 @@
-"""Draws a history of a service's data from a seed, as `historyruns` does. `data_histories` has the acts."""
+"""Draws a history of a service's data from a seed, as `history_runs` does. `data_histories` has the acts."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from swarmlet.backups.scheduled import runner
 from tests.sim.harness.data_histories.acts import ACTS, RETRY_SECONDS
 from tests.sim.harness.data_histories.model import Model
 from tests.sim.harness.data_histories.operator import DockerEngine, RowOperator
-from tests.sim.harness.runs.historyruns import DrawnRun, Topic, history_schedule
-from tests.sim.harness.runs.operatorschedule import weighted
+from tests.sim.harness.runs.history_runs import DrawnRun, Topic, history_schedule
+from tests.sim.harness.runs.operator_schedule import weighted
 from tests.sim.harness.runs.schedule import Schedule, Step
 
 LENGTHS = (5, 6, 7, 8, 10)

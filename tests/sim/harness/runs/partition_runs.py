@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations, make_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.scenario import Scenario
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.engine import LONG_JOB
 from tests.sim.harness.world.users import a_spec
 from tests.sim.harness.world.volumes import VolumeEngine

@@ -12,7 +12,7 @@ from typing import Any
 from swarmlet.api import pb
 from tests.sim.harness.runs.cluster_schedule import random_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
-from tests.sim.harness.world.clusterworld import ZONES
+from tests.sim.harness.world.cluster_world import ZONES
 from tests.sim.harness.world.engine import WORK
 
 SECONDS = 45.0

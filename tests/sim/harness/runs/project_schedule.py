@@ -1,6 +1,6 @@
 """What an operator does with a project's database, and what fails meanwhile: made from a seed.
 
-`project_operator` carries it out. Steps and faults are ordered as in `operatorschedule`.
+`project_operator` carries it out. Steps and faults are ordered as in `operator_schedule`.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from tests.sim.harness.runs.operatorschedule import Command, a_fault, weighted
+from tests.sim.harness.runs.operator_schedule import Command, a_fault, weighted
 from tests.sim.harness.runs.schedule import Schedule, Step
 
 COMMANDS = 6

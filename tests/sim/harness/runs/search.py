@@ -24,9 +24,9 @@ from tests.sim.harness.runs.budget_runs import budget_schedule, play_budget, rel
 from tests.sim.harness.runs.cluster_runs import ClusterRun
 from tests.sim.harness.runs.cluster_schedule import cluster_schedule
 from tests.sim.harness.runs.data_runs import DataRun, data_schedule
-from tests.sim.harness.runs.historyruns import HistoryRun, history_schedule
-from tests.sim.harness.runs.operatorruns import OperatorRun
-from tests.sim.harness.runs.operatorschedule import operator_schedule
+from tests.sim.harness.runs.history_runs import HistoryRun, history_schedule
+from tests.sim.harness.runs.operator_runs import OperatorRun
+from tests.sim.harness.runs.operator_schedule import operator_schedule
 from tests.sim.harness.runs.partition_runs import gap_schedule, play_gaps
 from tests.sim.harness.runs.placement_schedule import placement_schedule
 from tests.sim.harness.runs.project_schedule import project_schedule

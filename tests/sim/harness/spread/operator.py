@@ -17,7 +17,7 @@ from swarmlet.api import pb
 from tests.sim.harness.histories.containers import Container, RecordingEngine
 from tests.sim.harness.operators.operator_base import Operator
 from tests.sim.harness.spread.model import Layout
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.simulated import Behaviour
 
 MANAGER = "m0"

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from tests.sim.harness.histories.containers import Container
-from tests.sim.harness.runs.historyruns import DrawnRun
-from tests.sim.harness.runs.operatorschedule import weighted
+from tests.sim.harness.runs.history_runs import DrawnRun
+from tests.sim.harness.runs.operator_schedule import weighted
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.spread.model import judge_spread
 from tests.sim.harness.spread.operator import SpreadEngine, SpreadOperator

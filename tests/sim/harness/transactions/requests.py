@@ -10,7 +10,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.store.tables import Tables
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 
 Edit = Callable[[Tables, Any], object]
 """Changes a spec in place."""

@@ -30,7 +30,7 @@ from tests.sim.harness.transactions.requests import Command, Incident
 from tests.sim.harness.transactions.topics import COMMANDS, TOPICS
 from tests.sim.harness.world import volumes
 from tests.sim.harness.world.cluster_hosts import manager_on
-from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
+from tests.sim.harness.world.cluster_world import ClusterWorld, run_in
 from tests.sim.harness.world.network import call
 
 MANAGERS = ("m0", "m1", "m2")

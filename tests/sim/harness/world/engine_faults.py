@@ -8,7 +8,7 @@ from typing import Any
 
 from swarmlet.rules.nodes.disks import FULL, READ_ONLY
 from tests.sim.harness.runs.schedule import Step
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.engine import EVENTS_SECONDS
 
 

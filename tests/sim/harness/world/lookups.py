@@ -10,7 +10,7 @@ from dnslib import DNSRecord
 from swarmlet.api import pb
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.virtual_services import Address
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 
 
 def addresses_of(task: pb.Task) -> dict[str, Address]:

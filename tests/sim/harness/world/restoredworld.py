@@ -15,7 +15,7 @@ from swarmlet.raft.snapshot import Snapshot
 from swarmlet.store.authors import USER
 from swarmlet.store.store import Transaction
 from tests.sim.harness.world.cluster_hosts import SimManager
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.disks import Disk, DiskSnapshots
 
 Backup = tuple[pb.BackupHeader, bytes]

@@ -18,7 +18,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.control.serving.grpc import ConnectionLost
 from tests.sim.harness.checks.registers import Registers, Response, State, Use
 from tests.sim.harness.world.cluster_hosts import manager_on
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.network import call, open_stream
 from tests.sim.harness.world.processes import Process
 

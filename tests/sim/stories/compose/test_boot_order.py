@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from tests.sim.harness.operators.web_operator import OneShotEngine, WebOperator
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.story import story
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.simulated import Behaviour
 
 HEALTHY = {"condition": "service_healthy"}

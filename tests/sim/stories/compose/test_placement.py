@@ -9,7 +9,7 @@ import yaml
 from tests.sim.harness.checks.ledger import DatabaseEngine
 from tests.sim.harness.operators.project_operator import ProjectOperator
 from tests.sim.harness.world.clock import run_virtually
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.engine import WORK
 
 DB = {"image": "ok:1", "volumes": ["data:/d"], "deploy": {"resources": {"reservations": {"memory": "4G"}}}}

@@ -9,7 +9,7 @@ import yaml
 from swarmlet.api import pb
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
-from tests.sim.harness.world.clusterworld import run_in
+from tests.sim.harness.world.cluster_world import run_in
 from tests.simulated import Behaviour
 
 CREATE = "service create --no-resolve-image --name web"

@@ -1,4 +1,4 @@
-"""What an operator does with a stack, and what fails meanwhile: made from a seed for `operatorruns`.
+"""What an operator does with a stack, and what fails meanwhile: made from a seed for `operator_runs`.
 
 Steps are carried out one after the other, so their times only give the order. A fault begins `delay`
 seconds into the command that follows it.

@@ -1,6 +1,6 @@
 """An operator's work on a stack: one seed is one series of real commands, and of faults during them.
 
-`operatorschedule` makes the series, `stack_operator` and `data_operator` carry it out in a `terminal`, and
+`operator_schedule` makes the series, `stack_operator` and `data_operator` carry it out in a `terminal`, and
 `deployment_invariants` and `volumes` judge it. For a Compose project, these are `project_schedule`,
 `project_operator` and `ledger`.
 """
@@ -18,7 +18,7 @@ from tests.sim.harness.operators.project_operator import ProjectOperator
 from tests.sim.harness.operators.shop import ShopEngine
 from tests.sim.harness.runs.cluster_runs import exceptions_are_violations
 from tests.sim.harness.runs.schedule import Schedule, Step
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.cluster_world import ClusterWorld
 
 
 class OperatorRun:

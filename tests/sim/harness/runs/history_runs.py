@@ -30,8 +30,8 @@ from tests.sim.harness.histories.containers import RecordingEngine, sockets_of
 from tests.sim.harness.histories.names import NAME_CHECKS, watch_names
 from tests.sim.harness.histories.operator import HistoryOperator
 from tests.sim.harness.histories.settings import OF_ROLLBACKS
-from tests.sim.harness.runs.operatorruns import OperatorRun
-from tests.sim.harness.runs.operatorschedule import weighted
+from tests.sim.harness.runs.operator_runs import OperatorRun
+from tests.sim.harness.runs.operator_schedule import weighted
 from tests.sim.harness.runs.schedule import Schedule, Step
 from tests.sim.harness.spread.histories import replicas_are_spread
 from tests.simulated_sockets import simulate_sockets
