@@ -19,6 +19,7 @@ from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.control.changes.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.control.resources.service_admission import ROLLBACK_PREVIOUS
+from swarmlet.rules.data.writers import has_default_writer, mark_writer_like
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.rules.services.updates import stays_paused
 from swarmlet.rules.tasks.task_changes import TaskChanges, add_gates, task_changes
@@ -81,7 +82,11 @@ async def preview_plan(
     targets = [_Target(service, None) for service in plan.removed]
     for change in (*plan.services, *plan.other_users):
         after = [service_name(plan.stack.name, need) for need in change.needs]
-        targets.append(_Target(change.current, change.requested, after, is_rollback=bool(change.revision)))
+        spec = change.requested
+        if change.current is not None and has_default_writer(spec):
+            # Version 0.10 set no mark, so an unchanged file would count as drift after an upgrade.
+            mark_writer_like(spec, change.current.spec)
+        targets.append(_Target(change.current, spec, after, is_rollback=bool(change.revision)))
     preview = await _preview_services(cluster, targets, state, plan.networks)
     preview.changes[:0] = [
         *(PreviewedChange(CREATE, "network", spec.name, differences(None, spec)) for spec in plan.networks),

@@ -146,3 +146,16 @@ async def test_the_up_that_adds_the_label_starts_a_crashed_service_and_nothing_e
 
     assert runs == ["once:web"]
     assert db_task.id in {task.id for task in operator.running()}
+
+
+@story(on_workers)
+async def test_a_dry_run_finds_no_drift_in_what_an_earlier_client_deployed(operator):
+    web = service("ok:1", volumes=UPLOADS)
+    with earlier_client():
+        await up(operator, web=web)
+
+    assert "Nothing would change" in await up(operator, "--dry-run --exit-code", web=web)
+
+    await up(operator, web=web)
+    web["x-swarmlet"] = {"single_writer": True}
+    await up(operator, "--dry-run --exit-code", status=2, web=web)
