@@ -140,16 +140,20 @@ class RollingRestart:
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
         def is_back(status: ConvergenceStatus) -> bool:
-            unstable, before = unstable_slots(status), excused.get(status.service.id)
-            if before is None and len(status.slots) < status.total:
+            if status.service.id not in excused and len(status.slots) < status.total:
                 return False
-            missing = [slot for name, slot in unstable.items() if name not in (before or ())]
+            count, *before = excused.get(status.service.id, "").split("+")
+            unstable = unstable_slots(status)
+            missing = [slot for name, slot in unstable.items() if name not in before]
             if REBOOT_LABEL in labels:
                 missing = [
                     slot for slot in missing if slot.task.node_id != node_id or not is_stopped_for_good(slot)
                 ]
+            if count.isdecimal():
+                # Release 0.10 has begun this restart, and has noted how many replicas served.
+                return len(status.slots) - len(missing) >= min(int(count), status.total)
             # A replica that was waiting for a node may have taken the room of one that the restart has ended.
-            recovered = (before or set()) - unstable.keys()
+            recovered = set(before) - unstable.keys()
             return len(missing) <= len(recovered) and all(waits_for_node(slot.task) for slot in missing)
 
         with progress.step("wait until the node is back"):
@@ -158,7 +162,7 @@ class RollingRestart:
             if DRAINED_LABEL in labels:
                 self.client.update(pb.Node, node_id, _restore_availability)
         entries = (entry.partition(":") for entry in labels.get(BEGUN_LABEL, "").split(","))
-        excused = {service_id: set(slots.split("+")[1:]) for service_id, _, slots in entries}
+        excused = {service_id: slots for service_id, _, slots in entries}
         with progress.step("wait for the services"):
             services = ServiceWatch(self.client)
             monitor_ns = round(services.longest_monitor_seconds() * 1e9)

@@ -16,6 +16,7 @@ from swarmlet.manager.preview.outages import OutageTrial
 from swarmlet.node.stopping import depart
 from swarmlet.provision import removal_checks
 from swarmlet.provision.host import Host
+from swarmlet.rules.commands.records import BEGUN_LABEL
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
@@ -509,3 +510,16 @@ async def test_a_replica_that_recovers_does_not_make_up_for_one_that_the_reboot_
         result = await operator.run("node reboot --force --wait-timeout 1m w0")
 
     assert result.status == 1 and "tasks of web are not running" in result.stderr, result.stderr
+
+
+@story(swarm, {"count": 1, "status": 0}, {"count": 2, "status": 1})
+async def test_a_reboot_that_release_0_10_has_begun_awaits_the_number_of_replicas_in_its_label(operator):
+    set_behaviour(operator, Behaviour(fail_start="no"), "w1")
+    await given(operator, f"{CREATE} web --mode global --restart-delay 1s ok:1")
+    entry = f"{operator.services()[0].id}:{operator.case.count}"
+    await given(operator, f"node update --label-add {BEGUN_LABEL}={entry} w0")
+
+    with orderly_reboots(operator.world):
+        result = await operator.run("node reboot --force --wait-timeout 1m w0")
+
+    assert result.status == operator.case.status, result.stderr
