@@ -33,6 +33,7 @@ from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import is_down, shut_down, time_of, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
+from swarmlet.rules.nodes.global_nodes import has_matching_node
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, ended_by_itself, is_attempt, slot_order
@@ -166,7 +167,10 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         and not (has_completed(task) and task.job_iteration.index in runs)
     ]
     archiving: list[Edit] = []
-    if _is_stopped(service):
+    # A global service is stopped by a constraint that no node meets.
+    if _is_stopped(service) or (
+        forgotten and is_global(service.spec.mode) and not has_matching_node(service.spec, view.nodes)
+    ):
         readable = _readable_history(view, forgotten)
     else:
         readable = _readable_history(view, _from_before_stop(service, tasks, forgotten), len(history))

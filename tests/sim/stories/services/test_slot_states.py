@@ -193,7 +193,10 @@ async def test_a_global_service_without_restarts_runs_again_once_its_constraint_
     swarm = Swarm(operator)
     await swarm.run(f"{CREATE} --mode global --restart-condition none ok:1")
 
-    await swarm.run(*(f"{UPDATE} --constraint-{verb} node.id==none web" for verb in ("add", "rm")))
+    await swarm.run(f"{UPDATE} --constraint-add node.id==none web")
+    await asyncio.sleep(20)
+    assert len(swarm.tasks) == 3, "the stopped tasks keep their logs"
+    await swarm.run(f"{UPDATE} --constraint-rm node.id==none web")
 
     assert swarm.images == ["ok:1"] * 3
 
