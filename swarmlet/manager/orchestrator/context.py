@@ -84,8 +84,8 @@ class PlanContext:
         self.awaits_first_batch = first_batch == pb.FIRST_BATCH_AWAITED
         self.overlap_min = timedelta(0) if first_batch == pb.FIRST_BATCH_PASSED else SETTLE
         """The least time that a new task runs beside the old one."""
-        kind = "rollback" if is_rolling_back(service) else "update"
-        self.update_config = update_config_of(service.spec, f"{kind}_config")
+        self.kind = "rollback" if is_rolling_back(service) else "update"
+        self.update_config = update_config_of(service.spec, f"{self.kind}_config")
         self.is_paced = self.awaits_first_batch or bool(first_batch and self.update_config.delay_ns)
         """Whether slots of the last good revision wait for their turn, even if they do not serve."""
         self.monitor = restart.timedelta_from_ns(monitor_ns_of(self.update_config))

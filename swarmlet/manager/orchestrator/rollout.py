@@ -344,7 +344,8 @@ def _reason(context: PlanContext, failed: pb.Task) -> str:
     if failed.started_without:
         name = f"{name}, which was started while {failed.started_without} was missing"
     if failed.status.state == pb.TASK_STATE_COMPLETE:
-        hint = ". If it is meant to end, use --update-failure-action continue" if is_done(failed) else ""
+        setting = f"--{context.kind}-failure-action continue (in a stack: deploy.{context.kind}_config)"
+        hint = f". If it is meant to end, use {setting}" if is_done(failed) else ""
         return f"{name}: ended after its start, with exit code 0{hint}"
     status = failed.status
     error = status.err or status.health_error or status.not_ready.reason

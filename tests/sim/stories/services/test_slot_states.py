@@ -106,6 +106,18 @@ async def test_work_that_exits_with_0_is_released_even_with_a_port(operator):
     assert swarm.state == pb.UPDATE_STATE_COMPLETED
 
 
+@story(on_workers)
+async def test_the_advice_works_when_a_rollback_turns_a_server_into_a_one_shot(operator):
+    swarm = Swarm(operator)
+    await swarm.run(f"{CREATE} -p 80:80 --restart-condition none once:1", f"{UPDATE} --image ok:2 web")
+    output = await swarm.run("service rollback web", status=1)
+
+    flag = output.partition("If it is meant to end, use ")[2].split()[0]
+    await swarm.run(f"{UPDATE} {flag} continue web", f"{UPDATE} web")
+
+    assert swarm.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
 # ---- commands end
 
 
