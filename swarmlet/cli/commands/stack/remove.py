@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.cli.output.screen import display_for
 from swarmlet.cli.wait.services import ServiceEvents
 from swarmlet.client.client import Client
@@ -50,7 +51,10 @@ def remove_stacks(
         networks[stack] = [network for network in stack_networks if network.id not in kept_ids]
         if not detach:
             _remove_dependents(record.client, stack, client.find(pb.Service, stack_filter(stack)), timeout)
-        if not _remove_all_but_networks(record.client, stack, networks[stack], kept_ids):
+        if not _remove_last_services(record.client, stack, networks[stack]):
+            errors[stack] = f"failed to remove some resources from stack: {stack}"
+    for stack, record in stacks.items():
+        if not _remove_secrets_and_configs(record.client, stack, kept_ids):
             errors[stack] = f"failed to remove some resources from stack: {stack}"
     tasks = {stack: _ending_tasks_of(client, stack) for stack in stacks}
     lost: Sequence[pb.Task] = ()
@@ -104,19 +108,40 @@ def _remove_and_wait(
     _wait_for_end(client, ending, timeout)
 
 
-def _remove_all_but_networks(
-    client: Client, stack: str, networks: Sequence[pb.Network], kept_ids: AbstractSet[str]
-) -> bool:
-    """Removes the stack's services, secrets and configs, except `kept_ids`. Returns whether all are gone."""
-    kinds = (pb.Service, pb.Secret, pb.Config)
-    objects_by_kind: list[Sequence[Any]] = [client.find(kind, stack_filter(stack)) for kind in kinds]
-    if not (any(objects_by_kind) or networks or _ending_tasks_of(client, stack)):
+def _remove_last_services(client: Client, stack: str, networks: Sequence[pb.Network]) -> bool:
+    """Removes the stack's services, or says that the stack is empty. Returns whether all are gone."""
+    services = client.find(pb.Service, stack_filter(stack))
+    if not (services or networks or _secrets_and_configs(client, stack) or _ending_tasks_of(client, stack)):
         click.echo(f"Nothing found in stack: {stack}", err=True)
-    outcomes = [
-        _remove_all(client, (item for item in objects if item.id not in kept_ids))
-        for objects in objects_by_kind
+    return _remove_all(client, services)
+
+
+def _remove_secrets_and_configs(client: Client, stack: str, kept_ids: AbstractSet[str]) -> bool:
+    """Removes those that no other stack shares, except `kept_ids`. Returns whether that has succeeded."""
+    payloads = [payload for payload in _secrets_and_configs(client, stack) if payload.id not in kept_ids]
+    users = {}
+    for service in client.find(pb.Service) if payloads else ():
+        container = service.spec.task_template.container_spec
+        if service.spec.labels.get(STACK_LABEL, stack) != stack:
+            users |= {("secret", secret.secret_name): service.spec.name for secret in container.secrets}
+            users |= {("config", config.config_name): service.spec.name for config in container.configs}
+    is_clean = True
+    for payload in payloads:
+        kind, name = kind_of(payload), payload.spec.name
+        if user := users.get((kind, name)):
+            click.echo(f"Keeping {kind} {name}, which {user} uses: `swarmlet {kind} rm` removes it later")
+        else:
+            is_clean &= _remove_all(client, [payload])
+    return is_clean
+
+
+def _secrets_and_configs(client: Client, stack: str) -> list[pb.Secret | pb.Config]:
+    """Returns the stack's secrets and then its configs, each sorted by name."""
+    payloads: list[pb.Secret | pb.Config] = [
+        *client.find(pb.Secret, stack_filter(stack)),
+        *client.find(pb.Config, stack_filter(stack)),
     ]
-    return all(outcomes)
+    return sorted(payloads, key=lambda payload: (isinstance(payload, pb.Config), payload.spec.name))
 
 
 def wait_for_former_tasks(

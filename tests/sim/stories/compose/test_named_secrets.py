@@ -68,3 +68,17 @@ async def test_a_secret_that_its_stack_no_longer_uses_is_taken_over(operator):
     await deploy(operator, "staging", "test")
 
     assert data_of(operator, "staging") == "test"
+
+
+@story(on_workers, SECRET, CONFIG)
+async def test_stacks_that_share_one_are_removed_in_the_order_of_their_deployment(operator):
+    stored = getattr(operator._view, f"{operator.case['kind']}s")
+    for name in ("first", "second", "third"):
+        await deploy(operator, name, "live")
+
+    assert f"Keeping {operator.case['kind']} api_key" in await run(operator, "stack rm first")
+    assert data_of(operator, "second") == "live"
+
+    await deploy(operator, "first", "live")
+    await run(operator, "stack rm first second third")
+    assert stored.by_name("api_key") is None
