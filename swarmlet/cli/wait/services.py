@@ -10,18 +10,19 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.cli.wait.killed_tasks import KilledTasks
-from swarmlet.cli.wait.last_lines import last_lines
 from swarmlet.cli.wait.published_ports import PortWaiter, readiness_warnings
 from swarmlet.cli.wait.urls import show_urls
 from swarmlet.client import attention
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
+from swarmlet.client.terminal import one_line
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal
 from swarmlet.convergence.results import (
@@ -44,6 +45,9 @@ SILENCE_SECONDS = 10.0
 """After this time without events, check whether there still is a leader."""
 NODES_SECONDS = 2.0
 """The maximum age of the list of nodes."""
+LOG_LINES = 10
+LOG_LINE_BYTES_MAX = 500
+LOG_TIMEOUT_SECONDS = 5
 
 
 class ServiceEvents:
@@ -305,7 +309,7 @@ class ServiceWaiter:
         """Yields the end of a failed task's log for each service that has not converged."""
         for awaited in self.services.values():
             if awaited.error is not None and (task := awaited.convergence.failed_task()) is not None:
-                yield from last_lines(self._client, task)
+                yield from _last_log_lines(self._client, task)
 
     def _list_nodes(self) -> Mapping[str, pb.Node]:
         """Returns the nodes by id, cached for NODES_SECONDS."""
@@ -314,3 +318,18 @@ class ServiceWaiter:
             found = self._client.find(pb.Node)
             self._nodes, self._nodes_at = {node.id: node for node in found}, now
         return self._nodes
+
+
+def _last_log_lines(client: Client, task: pb.Task) -> list[str]:
+    """Returns the end of the task's log below a heading; nothing if the log is empty or cannot be read."""
+    options = pb.LogOptions(stdout=True, stderr=True, tail=LOG_LINES)
+    read = partial(client.control.ServiceLogs, timeout=LOG_TIMEOUT_SECONDS)
+    try:
+        responses = client.stream(read, lambda: pb.ServiceLogsRequest(reference=task.id, options=options))
+        lines = [line.data[:LOG_LINE_BYTES_MAX] for response in responses for line in response.lines]
+    except CliError:
+        return []
+    if not lines:
+        return []
+    quoted = (f"  | {one_line(line.decode(errors='replace').rstrip())}" for line in lines)
+    return [f"`swarmlet service logs {task.service_name}` ends with:", *quoted]

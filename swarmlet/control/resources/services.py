@@ -11,10 +11,8 @@ from swarmlet.api.updatestate import PAUSED, is_rolling_back, still_paused_warni
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
-from swarmlet.control.resources.extra_hosts import shadowed_host_warnings
 from swarmlet.control.resources.names import generate_name
 from swarmlet.control.resources.networks import lan_warnings
-from swarmlet.control.resources.order_warnings import order_warnings
 from swarmlet.control.resources.revisions import (
     note_lost_deployments,
 )
@@ -24,6 +22,7 @@ from swarmlet.control.resources.service_admission import (
     admit,
     asks_for_rollback,
 )
+from swarmlet.control.resources.service_warnings import order_warnings, shadowed_host_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.validation.import_guard import (
     forget_import_guard,

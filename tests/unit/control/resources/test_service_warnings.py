@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control.resources.order_warnings import order_warnings
+from swarmlet.control.resources.service_warnings import order_warnings
 from swarmlet.store.tables import Tables
 
 

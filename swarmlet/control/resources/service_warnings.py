@@ -1,4 +1,4 @@
-"""Warnings about an update order that the swarm will not follow, or with which no update can end."""
+"""Warnings about settings of a service that will not do what users expect: update orders and host entries."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from swarmlet.store.tables import Tables
 
 def order_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
     """Returns the warnings about the spec's update order, except those that `before` had too."""
-    known = set() if before is None else set(_warnings(view, before))
-    return [warning for warning in _warnings(view, spec) if warning not in known]
+    earlier_warnings = set() if before is None else set(_order_warnings(view, before))
+    return [warning for warning in _order_warnings(view, spec) if warning not in earlier_warnings]
 
 
-def _warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
+def _order_warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
     """Yields a warning if start-first will be ignored, or the disruption budget blocks all updates."""
     starts_first = any(
         config.order == pb.UPDATE_ORDER_START_FIRST for config in rollout_configs(spec).values()
@@ -37,3 +37,24 @@ def _warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
                 f"with --max-unavailable 0, no update can replace a running task of service {spec.name}: "
                 f"{reason}. Allow 1{other}"
             )
+
+
+def shadowed_host_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec) -> list[str]:
+    """Returns a warning for each name that gains an address and keeps its old one, as with --host-add."""
+    old = _addresses(before)
+    return [
+        f"host {name} keeps its address {min(kept_addresses)} beside {min(addresses - kept_addresses)}, and "
+        "programs may go on using it. If that is not intended, remove it with "
+        f"--host-rm {name}:{min(kept_addresses)}"
+        for (name, is_ipv6), addresses in _addresses(after).items()
+        if (kept_addresses := addresses & old.get((name, is_ipv6), set())) and kept_addresses != addresses
+    ]
+
+
+def _addresses(container: pb.ContainerSpec) -> dict[tuple[str, bool], set[str]]:
+    """Returns the addresses by name and by whether they are IPv6. Entries are "IP HOST [ALIAS...]"."""
+    addresses_by_name: dict[tuple[str, bool], set[str]] = {}
+    for address, *names in filter(None, map(str.split, container.hosts)):
+        for name in names:
+            addresses_by_name.setdefault((name, ":" in address), set()).add(address)
+    return addresses_by_name
