@@ -61,24 +61,26 @@ def docker_progress(
     that the update of a global service has yet to reach appears with a Pending task.
     """
     revision = Revision(service, nodes.get)
-    shown, outdated = [], []
+    shown_tasks, outdated = [], []
     for task in tasks:
         running_seconds = wall_seconds - task.running_since.ToMicroseconds() / 1e6
         if not is_up_to_date(service, revision, task):
             outdated.append(task)
         elif is_running(task) and is_port_awaited(service, task, running_seconds):
-            shown.append(_in_state(task, pb.TASK_STATE_STARTING))
+            shown_tasks.append(_in_state(task, pb.TASK_STATE_STARTING))
         else:
-            shown.append(task)
+            shown_tasks.append(task)
     if is_global(service.spec.mode):
         eligible = {node.id for node in nodes.values() if not exclusion_reason(service.spec, node)}
         # The display would wait forever for a node that has only tasks of the past.
-        shown = [task for task in shown if is_desired(task) or task.node_id in eligible]
+        shown_tasks = [task for task in shown_tasks if is_desired(task) or task.node_id in eligible]
         if service.update_status.state in ROLLING:
-            left = eligible - {task.node_id for task in shown if is_desired(task)}
-            waiting = (task for task in outdated if task.node_id in left and is_desired(task))
-            shown += (_in_state(task, pb.TASK_STATE_PENDING) for task in waiting)
-    return DockerProgress(service, shown, any(is_end_awaited(service, task, lambda: nodes) for task in tasks))
+            unserved_node_ids = eligible - {task.node_id for task in shown_tasks if is_desired(task)}
+            waiting = (task for task in outdated if task.node_id in unserved_node_ids and is_desired(task))
+            shown_tasks += (_in_state(task, pb.TASK_STATE_PENDING) for task in waiting)
+    return DockerProgress(
+        service, shown_tasks, any(is_end_awaited(service, task, lambda: nodes) for task in tasks)
+    )
 
 
 def _in_state(task: pb.Task, state: pb.TaskState.ValueType) -> pb.Task:

@@ -113,9 +113,11 @@ class Rollouts:
         awaited = [(slot.awaited, slot) for slot in self.slots(service_id) if slot.awaited is not None]
         stopping = stopping_tasks(task for _, slot in awaited for task in slot.tasks)
         tasks = sorted((task for task, _ in awaited), key=_creation_order)
-        found = ((task, wait_of(task, stopping, self._hostname)) for task in tasks)
+        task_waits = ((task, wait_of(task, stopping, self._hostname)) for task in tasks)
         return [
-            TaskWait(task.id, wait.sentence(_name(task)), wait) for task, wait in found if wait is not None
+            TaskWait(task.id, wait.sentence(_name(task)), wait)
+            for task, wait in task_waits
+            if wait is not None
         ]
 
     def draining_nodes(self, service_id: str) -> list[str]:
@@ -156,7 +158,7 @@ class Rollouts:
             return {}
         revision = Revision(self._services[service["id"]], self._nodes.get)
         verdicts: dict[tuple[_Specs, str, bool], bool] = {}
-        found = {}
+        revision_by_task = {}
         for task in tasks:
             if "oneOff" in task:
                 continue
@@ -166,8 +168,8 @@ class Rollouts:
                 specs.task.node_id = node_id
                 specs.task.status.state = pb.TASK_STATE_RUNNING if runs else pb.TASK_STATE_NEW
                 verdicts[key] = revision.is_outdated(specs.task)
-            found[task["id"]] = OLD if verdicts[key] else NEW
-        return found
+            revision_by_task[task["id"]] = OLD if verdicts[key] else NEW
+        return revision_by_task
 
     def progress(self, service: Row, tasks: Collection[Row], revisions: Mapping[str, str]) -> Row:
         """Returns an update's counts of old, new, healthy and failed tasks, and what it waits for."""

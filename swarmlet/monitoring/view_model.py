@@ -169,10 +169,10 @@ class ViewModel:
             self._evaluate_rollout(services[service_id])
         rows: list[str] = []
         for kind, ids in self._changed.items():
-            known = ids & self._rows[kind].keys()
+            row_ids = ids & self._rows[kind].keys()
             if kind == "service":
-                known = {row_id for row_id in known if self._cache_json(kind, self._with_health(row_id))}
-            texts = [self._texts[kind][row_id] for row_id in known]
+                row_ids = {row_id for row_id in row_ids if self._cache_json(kind, self._with_health(row_id))}
+            texts = [self._texts[kind][row_id] for row_id in row_ids]
             if texts:
                 rows.append(f'"{kind}":[{",".join(texts)}]')
             ids.clear()
@@ -185,10 +185,10 @@ class ViewModel:
             parts.append(f'"standing":{dumps(self.standing)}')
             self._is_standing_new = False
         self.problems = self._all_problems(now)
-        found = dumps([problem.row() for problem in grouped(self.problems)])
-        if found != self._problems:
-            self._problems = found
-            parts.append(f'"problems":{found}')
+        problems_json = dumps([problem.row() for problem in grouped(self.problems)])
+        if problems_json != self._problems:
+            self._problems = problems_json
+            parts.append(f'"problems":{problems_json}')
         if is_complete:
             self._spread_notes = self._bunching.notes(self._rollouts.slots, now)
         under_way = grouped_lines(self._activities(now))
@@ -302,22 +302,22 @@ class ViewModel:
             self._health[service_id] = health
             self._changed["service"].add(service_id)
         if is_stopped_for_backup(service, health, now):
-            found = None
+            problem = None
         elif service["iteration"] is None:
-            found = problems.service_problem(service, health, now, self._rollouts.waits(service_id))
-            found = with_closed_ports(found, service, tasks, now)
-            found = with_unserved_ports(found, service, unserved, now)
+            problem = problems.service_problem(service, health, now, self._rollouts.waits(service_id))
+            problem = with_closed_ports(problem, service, tasks, now)
+            problem = with_unserved_ports(problem, service, unserved, now)
         else:
-            found = job_problem(service, health, slots, now)
-        found = with_taken_port(found, service, health, self._rows["service"].values())
+            problem = job_problem(service, health, slots, now)
+        problem = with_taken_port(problem, service, health, self._rows["service"].values())
         before = self._service_problems.pop(service_id, None)
-        if found is not None:
-            since = found.since
-            if before is not None and before.evidence is found.evidence:
+        if problem is not None:
+            since = problem.since
+            if before is not None and before.evidence is problem.evidence:
                 # A recurring failure keeps the time of its first occurrence.
                 since = min(before.since, since)
-            found = with_suspects(found, service, slots, holders, now)
-            self._service_problems[service_id] = replace(found, since=since)
+            problem = with_suspects(problem, service, slots, holders, now)
+            self._service_problems[service_id] = replace(problem, since=since)
 
     def _all_problems(self, now: float) -> list[Problem]:
         nodes = self._rows["node"]
@@ -326,7 +326,7 @@ class ViewModel:
         tasks = self._rows["task"].values() if lost else ()
         running = Counter(task.get("node") for task in tasks if task["state"] == "running")
         of_nodes = [problems.node_problem(node, running[node["id"]], now) for node in lost]
-        down = [with_dates(found, nodes[found.id], self.standing, now) for found in of_nodes if found]
+        down = [with_dates(problem, nodes[problem.id], self.standing, now) for problem in of_nodes if problem]
         names = {node["id"]: node["name"] for node in nodes.values()}
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)

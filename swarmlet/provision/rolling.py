@@ -62,17 +62,17 @@ class RollingRestart:
 
     def open_work(self, kind: str, names: Iterable[str], words: Sequence[str] = ()) -> CommandRecord:
         """Returns the run's command record, which the caller begins with the nodes that are due."""
-        listed = ", ".join(sorted(names))
-        self._record = CommandRecord(self.client, f"the {kind} of {listed or 'all nodes'}", words=words)
+        names_text = ", ".join(sorted(names))
+        self._record = CommandRecord(self.client, f"the {kind} of {names_text or 'all nodes'}", words=words)
         self.client = self._record.client
         return self._record
 
     def in_order(self, node_ids: Iterable[str]) -> Iterator[pb.Node]:
         """Yields a node that was interrupted, then workers, managers, and whichever is the leader by then."""
-        left = set(node_ids)
-        while nodes := [node for node in self.client.find(pb.Node) if node.id in left]:
+        remaining_ids = set(node_ids)
+        while nodes := [node for node in self.client.find(pb.Node) if node.id in remaining_ids]:
             node = min(nodes, key=_rank)
-            left.remove(node.id)
+            remaining_ids.remove(node.id)
             yield node
 
     def begin(self, node: pb.Node, progress: Progress) -> None:
@@ -135,9 +135,9 @@ class RollingRestart:
         """
 
         def why_not_back() -> str:
-            found = self.client.get(pb.Node, node_id)
-            is_new = version in ("", found.description.swarmlet_version)
-            return why_not_ready(found) or ("" if is_new else "it does not report the new version")
+            stored_node = self.client.get(pb.Node, node_id)
+            is_new = version in ("", stored_node.description.swarmlet_version)
+            return why_not_ready(stored_node) or ("" if is_new else "it does not report the new version")
 
         def is_back(status: ConvergenceStatus) -> bool:
             if status.service.id not in excused and len(status.slots) < status.total:

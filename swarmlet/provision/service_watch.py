@@ -69,10 +69,10 @@ class ServiceWatch:
         for task in tasks:
             convergence.take(pb.WatchEvent(object=pb.StoreObject(task=task)))
         status = convergence.replicas(time.monotonic())
-        for found in group_slots(tasks):
-            if (slot := status.slots.get(slot_of(found.last))) is not None:
-                slot.is_looping = _is_looping(slot, found.tasks, monitor_of(service))
-                slot.is_between_runs = _is_between_runs(slot, found.tasks, monitor_of(service))
+        for slot_tasks in group_slots(tasks):
+            if (slot := status.slots.get(slot_of(slot_tasks.last))) is not None:
+                slot.is_looping = _is_looping(slot, slot_tasks.tasks, monitor_of(service))
+                slot.is_between_runs = _is_between_runs(slot, slot_tasks.tasks, monitor_of(service))
         return status
 
 
@@ -98,8 +98,10 @@ def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) ->
     A task that was stopped or interrupted that soon proves nothing.
     """
     lifetimes: list[float] = []
-    ended = (task for task in tasks if is_terminal(task.status.state) and task.HasField("running_since"))
-    for task in sorted(ended, key=slot_order):
+    ended_tasks = (
+        task for task in tasks if is_terminal(task.status.state) and task.HasField("running_since")
+    )
+    for task in sorted(ended_tasks, key=slot_order):
         seconds = lifetime_seconds(task, ended_at(task))
         is_clean = task.status.state == pb.TASK_STATE_COMPLETE
         if seconds >= max(monitor_seconds, 0 if is_clean else CRASH_LOOP_SECONDS):

@@ -532,8 +532,8 @@ def _addresses_of_task(task: pb.Task) -> list[tuple[str, str]]:
 
 def _addresses_of_node(node: pb.Node) -> list[tuple[str, str]]:
     """Returns the (network id, address) pairs of the node's ingress attachment and standalone containers."""
-    own = [(node.ingress.network.id, address) for address in node.ingress.addresses]
-    return own + networks.standalone_addresses(node)
+    ingress_addresses = [(node.ingress.network.id, address) for address in node.ingress.addresses]
+    return ingress_addresses + networks.standalone_addresses(node)
 
 
 def _ports_of_service(service: pb.Service) -> set[tuple[int, int]]:

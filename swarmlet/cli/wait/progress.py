@@ -68,7 +68,7 @@ def wait_for_services(
 def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], None]:
     """Returns a callback that draws a service's progress: in detail if `is_alone`, else as one line."""
     draw_progress = _drawing_one(display) if is_alone else _drawing_many(display)
-    shown: dict[str, pb.BudgetWait] = {}
+    shown_waits: dict[str, pb.BudgetWait] = {}
     rolling_back: set[str] = set()
 
     def draw(awaited: PendingService) -> None:
@@ -78,11 +78,11 @@ def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], N
         draw_progress(awaited)
         if awaited.outlook is None or awaited.is_over:
             return
-        wait, before = awaited.outlook.service.budget_wait, shown.get(awaited.name, pb.BudgetWait())
+        wait, before = awaited.outlook.service.budget_wait, shown_waits.get(awaited.name, pb.BudgetWait())
         if wait.reason and wait.reason != before.reason:
             # As a settled line, since a terminal cuts the others off at its width.
             display.settle("waiting", wait.reason if wait.remedy == before.remedy else describe_wait(wait))
-            shown[awaited.name] = wait
+            shown_waits[awaited.name] = wait
 
     return draw
 
@@ -186,9 +186,11 @@ class OneService:
             self._has_verified = False
         elif status.left_seconds:
             self._has_verified = True
-            shown = max(1, round(status.left_seconds))
+            seconds_left = max(1, round(status.left_seconds))
             self._display.show(
-                "verify", f"Waiting {shown} seconds to verify that tasks are stable...", is_countdown=True
+                "verify",
+                f"Waiting {seconds_left} seconds to verify that tasks are stable...",
+                is_countdown=True,
             )
 
 

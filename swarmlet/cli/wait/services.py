@@ -77,16 +77,16 @@ class ServiceEvents:
 
         Raises CliError once the daemon is lost.
         """
-        found: list[pb.WatchResponse] = []
+        responses: list[pb.WatchResponse] = []
         try:
-            while not found or takes_all:
-                item = self._queue.get(timeout=0 if found else timeout_seconds)
+            while not responses or takes_all:
+                item = self._queue.get(timeout=0 if responses else timeout_seconds)
                 if isinstance(item, CliError):
                     raise item
-                found.append(item)
+                responses.append(item)
         except queue.Empty:
             pass
-        return found
+        return responses
 
     def close(self) -> None:
         self._stream.cancel()
@@ -181,8 +181,8 @@ class ServiceWaiter:
         """Waits briefly for watch events and applies them. After a long silence, checks for a leader."""
         now = time.monotonic()
         if self._changes is None:
-            left = [key for key, awaited in self.services.items() if awaited.is_followed]
-            self._changes = ServiceEvents(self._client, left)
+            followed_ids = [key for key, awaited in self.services.items() if awaited.is_followed]
+            self._changes = ServiceEvents(self._client, followed_ids)
             self._heard_at = self._unknown_since = now
         responses = self._changes.next(pause_seconds or REQUEUE_SECONDS, takes_all=self._is_slow)
         if responses:
@@ -282,7 +282,9 @@ class ServiceWaiter:
             if status.gate:
                 click.echo(f"Service {awaited.name}: {status.gate}")
             for slot in status.slots.values():
-                warnings += (f"Warning: {why}" for _, why in inner_volumes(status.service.spec, slot.task))
+                warnings += (
+                    f"Warning: {reason}" for _, reason in inner_volumes(status.service.spec, slot.task)
+                )
             warnings += readiness_warnings((slot.name, slot.task) for slot in status.slots.values())
             warnings += (
                 f"Warning: an old task of {name} is still stopping" for name in status.still_stopping
@@ -315,8 +317,8 @@ class ServiceWaiter:
         """Returns the nodes by id, cached for NODES_SECONDS."""
         now = time.monotonic()
         if self._nodes_at is None or now - self._nodes_at > NODES_SECONDS:
-            found = self._client.find(pb.Node)
-            self._nodes, self._nodes_at = {node.id: node for node in found}, now
+            node_list = self._client.find(pb.Node)
+            self._nodes, self._nodes_at = {node.id: node for node in node_list}, now
         return self._nodes
 
 

@@ -155,9 +155,9 @@ def _freed_by_service(change: ObjectChange) -> Iterator[Key]:
     current = new.endpoint if isinstance(new, pb.Service) else pb.Endpoint()
     if old.endpoint.ports != current.ports:
         yield _PORTS
-    kept = {vip.network_id for vip in current.virtual_ips}
+    kept_network_ids = {vip.network_id for vip in current.virtual_ips}
     for vip in old.endpoint.virtual_ips:
-        if vip.network_id not in kept:
+        if vip.network_id not in kept_network_ids:
             yield "room", vip.network_id
 
 

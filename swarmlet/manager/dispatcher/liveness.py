@@ -403,9 +403,9 @@ def _make_ready(node_id: str, as_ready: Callable[[pb.Node], pb.Node], transactio
 def _end_inheritance(transaction: Transaction, hostname: str) -> None:
     """Keeps later nodes of this name from inheriting the labels that a host had in a restored backup."""
     for namesake in transaction.view.nodes.find("hostname", hostname):
-        former = transaction.get(pb.Node, namesake.id)
-        if former is not None and former.status.is_from_backup:
-            with transaction.edit(former) as changed:
+        former_node = transaction.get(pb.Node, namesake.id)
+        if former_node is not None and former_node.status.is_from_backup:
+            with transaction.edit(former_node) as changed:
                 changed.status.is_from_backup = False
 
 

@@ -163,7 +163,7 @@ class Budget:
     @cached_property
     def _missing(self) -> list[tuple[SlotKey | None, Missing]]:
         """The missing replicas of all members, each with its slot's key, or None for an unfilled slot."""
-        found: list[tuple[SlotKey | None, Missing]] = []
+        missing_replicas: list[tuple[SlotKey | None, Missing]] = []
         for service in self.members:
             name, monitor_ns = service.spec.name, _monitor_ns(service)
             slots: dict[int, list[pb.Task]] = {}
@@ -172,10 +172,10 @@ class Budget:
                     slots.setdefault(task.slot, []).append(task)
             for number, tasks in sorted(slots.items()):
                 if (missing := self._why_missing(f"{name}.{number}", tasks, monitor_ns)) is not None:
-                    found.append((slot_key(tasks[0]), missing))
+                    missing_replicas.append((slot_key(tasks[0]), missing))
             unfilled = service.spec.mode.replicated.replicas - len(slots)
-            found += [(None, Missing(f"the new replicas of {name} run"))] * unfilled
-        return found
+            missing_replicas += [(None, Missing(f"the new replicas of {name} run"))] * unfilled
+        return missing_replicas
 
     def _why_missing(self, name: str, tasks: Sequence[pb.Task], monitor_ns: int) -> Missing | None:
         """Returns why a slot's replica is missing; None if a task has been ready for the monitor time."""
@@ -251,8 +251,12 @@ def _monitor_ns(service: pb.Service) -> int:
 
 def _has_failed(tasks: Sequence[pb.Task]) -> bool:
     """Whether the slot's last task to end has ended by itself, and no other revision has followed it."""
-    ended = max((task for task in tasks if is_terminal(task.status.state)), key=slot_order, default=None)
-    return ended is not None and ended_by_itself(ended) and ended.spec == max(tasks, key=slot_order).spec
+    ended_task = max((task for task in tasks if is_terminal(task.status.state)), key=slot_order, default=None)
+    return (
+        ended_task is not None
+        and ended_by_itself(ended_task)
+        and ended_task.spec == max(tasks, key=slot_order).spec
+    )
 
 
 @edit

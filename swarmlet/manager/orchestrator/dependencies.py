@@ -99,13 +99,13 @@ def _reachable(
     view: Tables, start: pb.Service, through: Callable[[pb.Service], bool]
 ) -> Iterator[pb.Service]:
     """Yields each dependency of `start` once, recursing into the services that `through` accepts."""
-    seen: set[str] = set()
+    visited_ids: set[str] = set()
     queue = [start]
     for service in queue:
         for key in service.dependencies.needs:
             for other in view.services.find("key", (service.dependencies.stack, key)):
-                if other.id not in seen:
-                    seen.add(other.id)
+                if other.id not in visited_ids:
+                    visited_ids.add(other.id)
                     yield other
                     if through(other):
                         queue.append(other)

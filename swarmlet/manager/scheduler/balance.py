@@ -70,13 +70,15 @@ class Balance:
         self._reasons: dict[str, str] = {}
         """By service: why none of its tasks is moved."""
         # `NodeInfo` counts a moving replica twice, so the tasks of `services` are counted from `Replicas`.
-        known = {replicas.service.id for replicas in services}
+        counted_ids = {replicas.service.id for replicas in services}
         self._loads: Counter[str] = Counter()
         for replicas in services:
             self._loads.update(replicas.spread.on_node)
         for node_id, account in accounts.items():
             counts = account.tasks_by_service.items()
-            self._loads[node_id] += sum(count for service_id, count in counts if service_id not in known)
+            self._loads[node_id] += sum(
+                count for service_id, count in counts if service_id not in counted_ids
+            )
         ready = (account for account in accounts.values() if account.is_ready)
         self._ready = sorted(ready, key=lambda account: (self._loads[account.id], account.tie_breaker))
         """The nodes that accept tasks, least loaded first."""

@@ -48,14 +48,14 @@ def keep_room(view: Tables, node_set: NodeSet, pending: Iterable[pb.Task]) -> It
             continue
         placed.add(slot_key(task))
         claims = claims_of(view, task) if task.keeps_room_on else []
-        former = {task.keeps_room_on} & {task.node_id, *(claim.spec.node_id for claim in claims)}
+        former_ids = {task.keeps_room_on} & {task.node_id, *(claim.spec.node_id for claim in claims)}
         targets = {claim.move.target_node_id for claim in claims if is_moving(claim)}
         # Until its predecessor has ended, that one has the resources.
         occupied = {other.node_id for other in view.tasks.find("slot", slot_key(task)) if is_occupying(other)}
-        node_ids = {*former, *targets, _home_of(view, task)} - occupied
+        node_ids = {*former_ids, *targets, _home_of(view, task)} - occupied
         for account in filter(None, map(node_set.accounts.get, sorted(node_ids))):
             # Room that the task could not use, as after its reservation was raised, is left to others.
-            if account.id in former or Pipeline(task, ROOM_FILTERS).passes(account):
+            if account.id in former_ids or Pipeline(task, ROOM_FILTERS).passes(account):
                 node_set.booked.append(account.reserve(task))
         yield
 

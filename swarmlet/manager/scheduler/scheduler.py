@@ -562,19 +562,19 @@ def _without_share(binding: Binding, who: str) -> str:
 
 
 def _set_pending_reason(
-    context: _Pass, task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None = None
+    context: _Pass, task: pb.Task, explanation: tuple[str, str], cause: pb.TaskCause | None = None
 ) -> Iterator[Edit]:
     """Yields an edit that stores why the task is pending, unless the task's status says so already."""
     cause = storable(cause, context.view.feature_level)
-    if not _is_explained(task, why, cause):
-        yield _explain(task, why, cause, context.now)
+    if not _is_explained(task, explanation, cause):
+        yield _explain(task, explanation, cause, context.now)
 
 
-def _is_explained(task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None) -> bool:
-    """Whether the task's status already has this cause, and the message and pending reason of `why`."""
+def _is_explained(task: pb.Task, explanation: tuple[str, str], cause: pb.TaskCause | None) -> bool:
+    """Whether the task's status already has this cause, and the message and pending reason of `explanation`."""
     status = task.status
     stored = status.cause if status.HasField("cause") else None
-    return (status.err, status.pending_reason) == why and stored == cause
+    return (status.err, status.pending_reason) == explanation and stored == cause
 
 
 def _reserve(context: _Pass, reservation: Reservation, binding: Binding) -> Iterator[Edit]:
@@ -641,15 +641,15 @@ def _assign(
 
 @edit
 def _explain(
-    tx: Transaction, planned: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None, now: datetime
+    tx: Transaction, planned: pb.Task, explanation: tuple[str, str], cause: pb.TaskCause | None, now: datetime
 ) -> None:
-    """Stores in a pending task's status the cause, and the message and pending reason of `why`."""
+    """Stores in a pending task's status the cause, and the message and pending reason of `explanation`."""
     task = tx.get(pb.Task, planned.id)
     if task is None or task.status.state != pb.TASK_STATE_PENDING:
         return
-    if _is_explained(task, why, cause):
+    if _is_explained(task, explanation, cause):
         return
     with tx.edit(task) as changed:
-        changed.status.err, changed.status.pending_reason = why
+        changed.status.err, changed.status.pending_reason = explanation
         set_cause(changed.status, cause, tx.view.feature_level)
         changed.status.timestamp.FromDatetime(now)

@@ -106,8 +106,10 @@ def has_exited(service: pb.Service, tasks: Iterable[pb.Task]) -> bool:
 
 def _slots_of_run(service: pb.Service, tasks: Iterable[pb.Task]) -> list[SlotTasks]:
     """Groups the service's tasks by slot; for a job, only those of its last run."""
-    own = (task for task in tasks if task.service_id == service.id)
-    return group_slots(task for task in own if task.job_iteration == service.job_status.job_iteration)
+    service_tasks = (task for task in tasks if task.service_id == service.id)
+    return group_slots(
+        task for task in service_tasks if task.job_iteration == service.job_status.job_iteration
+    )
 
 
 def begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
