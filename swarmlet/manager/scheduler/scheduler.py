@@ -571,7 +571,7 @@ def _set_pending_reason(
 
 
 def _is_explained(task: pb.Task, explanation: tuple[str, str], cause: pb.TaskCause | None) -> bool:
-    """Whether the task's status already has this cause, and the message and pending reason of `explanation`."""
+    """Whether the task's status already has this cause, and the explanation's message and pending reason."""
     status = task.status
     stored = status.cause if status.HasField("cause") else None
     return (status.err, status.pending_reason) == explanation and stored == cause
