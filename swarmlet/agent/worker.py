@@ -166,7 +166,7 @@ class Worker:
         self.services_digest = self.nodes_digest = b""
         retained_ids = assignments.kept_service_ids
         if any(service_id not in self._services for service_id in retained_ids):
-            raise Unavailable("the manager assumes that this node knows services which it does not")
+            raise Unavailable("the manager assumes that this node has service endpoints which it lacks")
         self._services = {service_id: self._services[service_id] for service_id in retained_ids}
         if not assignments.keeps_nodes:
             self._nodes.clear()
