@@ -36,7 +36,7 @@ def raised(store: Store, known: int) -> int:
     ("levels", "known", "wanted"),
     [((2, 2, 2), 2, 2), ((2, 1, 2), 2, 1), ((3, 2, 3), 3, 2), ((3, 3, 3), 2, 2), ((2, 0, 2), 2, 1)],
 )
-def test_the_level_is_the_highest_that_all_managers_know(
+def test_the_feature_level_is_the_highest_that_all_managers_support(
     levels: tuple[int, ...], known: int, wanted: int
 ) -> None:
     managers = map(a_manager, NAMES, levels)
@@ -45,7 +45,7 @@ def test_the_level_is_the_highest_that_all_managers_know(
     assert raised(store, known) == wanted
 
 
-def test_a_node_that_is_to_be_a_manager_or_still_is_one_is_waited_for() -> None:
+def test_the_feature_level_waits_for_nodes_that_are_being_promoted_or_demoted() -> None:
     leaving = a_manager("leaving", OLD)
     leaving.spec.role = pb.NODE_ROLE_WORKER
     leaving.manager_status.addr = "10.0.0.2:2377"
@@ -135,7 +135,7 @@ class Swarm:
 
 
 @pytest.mark.integration
-def test_no_manager_ever_applies_what_its_version_does_not_know() -> None:
+def test_no_manager_applies_an_entry_that_its_version_does_not_support() -> None:
     stopped = 0
     for seed in range(10):
         swarm = Swarm(seed)

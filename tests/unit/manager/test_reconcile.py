@@ -71,7 +71,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_every_key_is_planned_at_the_beginning() -> None:
+async def test_every_key_is_planned_when_the_loop_starts() -> None:
     services = [a_service(f"s{i}") for i in range(3)]
     controller = Scripted()
 
@@ -204,7 +204,7 @@ async def test_a_plan_whose_edits_wrote_nothing_is_retried(monkeypatch: pytest.M
         await until(lambda: len(controller.planned) >= 3)
 
 
-async def test_a_defect_that_one_key_meets_does_not_hold_up_the_others() -> None:
+async def test_an_exception_while_planning_one_key_does_not_block_other_keys() -> None:
     services = [a_service(f"s{i}") for i in range(3)]
     done: set[Key] = set()
 
@@ -218,7 +218,7 @@ async def test_a_defect_that_one_key_meets_does_not_hold_up_the_others() -> None
         await until(lambda: len(done) == 2)
 
 
-async def test_a_defect_in_one_edit_does_not_hold_up_the_others() -> None:
+async def test_an_exception_in_one_edit_does_not_block_other_edits() -> None:
     broken, *others = [a_service(f"s{i}") for i in range(3)]
     store = make_store(broken, *others)
 
@@ -270,7 +270,7 @@ async def test_an_exception_in_keys_makes_the_loop_plan_all_keys_again() -> None
         await until(lambda: controller.planned == [service.id, service.id])
 
 
-async def test_a_loop_that_fell_behind_plans_everything_again() -> None:
+async def test_a_loop_that_fell_behind_on_store_changes_plans_all_keys_again() -> None:
     service = a_service()
     store, controller = make_store(service), Scripted()
 

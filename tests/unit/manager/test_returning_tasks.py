@@ -122,7 +122,7 @@ def test_a_replica_gets_a_stand_in_at_once_that_is_removed_when_the_node_returns
     assert not stored(cluster, task).status.err
 
 
-def test_after_a_minute_the_stand_in_stays_and_the_old_task_says_why_it_ended(cluster):
+def test_after_a_minute_the_stand_in_is_kept_and_the_old_task_records_why_it_ended(cluster):
     task = start(cluster, a_service())
 
     gap(cluster, task, 70)
@@ -248,7 +248,7 @@ def test_a_new_leader_continues_the_wait_and_reinstates_the_task(cluster):
     assert ids(cluster.running("db")) == [task.id]
 
 
-def test_the_stand_in_stays_if_the_task_has_died_with_its_host(cluster):
+def test_the_stand_in_is_kept_if_the_original_task_died_with_its_host(cluster):
     task = start(cluster, a_service())
     go_down(cluster, task)
     cluster.run(10)
@@ -457,7 +457,7 @@ def test_a_deployment_that_is_reverted_during_a_partition_restarts_nothing(clust
     assert cluster.service("db").update_status.state != pb.UPDATE_STATE_UPDATING
 
 
-def test_the_first_task_stays_when_its_stand_in_has_lost_its_node_too(cluster):
+def test_the_original_task_is_kept_when_its_stand_in_also_loses_its_node(cluster):
     task = start(cluster, a_service())
     go_down(cluster, task)
     cluster.run(5)

@@ -83,7 +83,7 @@ def decide(state, meanwhile=lambda state: None):
         "secret": (None, pb.Secret(id="key"), []),
     },
 )
-def test_only_changes_that_may_decide_about_a_task_are_planned(old, new, keys):
+def test_only_changes_that_can_affect_a_tasks_verdict_trigger_planning(old, new, keys):
     assert list(ReturningTasks().keys(ObjectChange(pb.CHANGE_KIND_UPDATE, 2, old, new))) == keys
 
 
@@ -228,7 +228,7 @@ def test_a_task_returns_only_to_a_volume_that_is_still_claimed_on_its_node(claim
         "younger, may return too": (lost(name="other", slot=1), "run lost, give up other"),
     },
 )
-def test_a_task_returns_only_if_the_other_tasks_of_its_node_leave_it_room(other, expected):
+def test_a_task_returns_only_if_its_node_still_has_the_resources_for_it(other, expected):
     assert decide(SlotState([template(placement={"max_replicas": 1})], [lost(slot=2), other])) == expected
 
 
@@ -298,7 +298,7 @@ def test_a_verdict_is_dropped_if_its_inputs_have_changed_since_the_plan(node, me
         "ended by itself": ("failed", {"silent_since": at(-13)}, "node down"),
     },
 )
-def test_a_task_that_is_abandoned_says_how_long_its_node_was_silent(task_state, status, error):
+def test_an_abandoned_task_records_how_long_its_node_missed_heartbeats(task_state, status, error):
     state = SlotState([], [lost(task_state, on="drained")])
     state.change(state.view.nodes, "drained", status=status)
 

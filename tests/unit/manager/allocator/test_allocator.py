@@ -122,7 +122,7 @@ def test_pools_of_the_cluster_are_used_one_after_the_other() -> None:
         assert subnets(cluster, "n8") == [("10.20.0.192/26", "10.20.0.193")]
 
 
-def test_a_service_waits_for_the_subnet_of_its_network_and_says_so() -> None:
+def test_a_service_reports_that_it_waits_for_the_subnet_of_its_network() -> None:
     front = an_overlay()
     with Cluster(a_node(), an_overlay("all", "10.0.0.0/8")) as cluster:
         cluster.add(front)
@@ -225,7 +225,7 @@ def test_new_tasks_of_an_allocated_service_are_created_as_pending_with_addresses
         assert later == [pb.TASK_STATE_PENDING] * 3
 
 
-def test_a_service_without_balancer_has_no_virtual_ip() -> None:
+def test_a_service_without_a_load_balancer_has_no_virtual_ip() -> None:
     front = an_overlay()
     service = on(a_service(endpoint_spec=pb.EndpointSpec(mode=DNSRR)), front)
     with Cluster(a_node(), front, service) as cluster:
@@ -283,7 +283,7 @@ def test_docker_nodes_get_an_ingress_address_and_process_nodes_do_not() -> None:
         assert held == {"docker": ["10.255.0.2/16"], "process": []}
 
 
-def test_a_node_that_found_the_ingress_network_full_gets_the_address_that_is_released() -> None:
+def test_a_node_waiting_on_a_full_ingress_network_gets_the_next_released_address() -> None:
     first, late = a_node("first"), a_node("late")
     for node in (first, late):
         node.description.engine.runtime = "docker"
@@ -379,7 +379,7 @@ def test_tasks_on_a_full_network_report_an_error_and_block_no_other_service() ->
 
 
 @pytest.mark.parametrize(("subnet", "replicas", "orphaned"), [("/29", 4, 2), ("/29", 3, 1), ("/28", 4, 0)])
-def test_a_lost_nodes_addresses_are_used_again_only_when_no_others_are_left(
+def test_a_lost_nodes_addresses_are_reused_only_when_no_other_address_is_free(
     subnet, replicas, orphaned
 ) -> None:
     tiny = an_overlay("tiny", f"10.1.0.0{subnet}")

@@ -71,7 +71,7 @@ def test_a_node_can_lease_all_free_addresses_and_tasks_wait_until_it_releases_th
     assert len(cluster.running()) == 2
 
 
-def test_an_address_that_is_asked_for_twice_at_once_is_granted_once(cluster):
+def test_an_address_requested_twice_concurrently_is_leased_only_once(cluster):
     leases = request(cluster, "a", "10.1.0.2/24", "", "10.1.0.2/24", "10.1.0.3/24")
 
     assert [lease.address for lease in leases] == ["10.1.0.2/24", "10.1.0.3/24", "", ""]

@@ -54,7 +54,7 @@ def test_dynamic_ports_skip_ports_that_are_published_in_host_mode() -> None:
         assert published(cluster, "a") == [30001]
 
 
-def test_two_services_of_one_moment_never_get_the_same_port() -> None:
+def test_two_services_created_together_never_get_the_same_port() -> None:
     services = [a_published(f"s{i}", 0) for i in range(20)]
     with Cluster(a_node(), *services) as cluster:
         cluster.run(1)
@@ -115,7 +115,7 @@ def test_tasks_report_a_port_conflict_until_the_port_is_free() -> None:
         assert published(cluster, "second") == [8080]
 
 
-def test_of_two_services_that_want_one_port_at_once_one_waits() -> None:
+def test_one_of_two_services_that_request_the_same_port_concurrently_waits() -> None:
     with Cluster(a_node(), a_published("a", 8080), a_published("b", 8080)) as cluster:
         cluster.run(1)
 

@@ -109,7 +109,7 @@ async def test_exec_streams_input_and_output_and_ends_with_the_exit_code(
     assert outputs == [started, *output]
 
 
-async def test_a_command_that_does_not_read_ends_when_its_user_leaves(
+async def test_an_exec_that_does_not_read_its_input_ends_when_the_client_disconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typewriter = Typewriter(reads=False)
@@ -133,7 +133,7 @@ async def test_a_command_that_does_not_read_ends_when_its_user_leaves(
     assert sent < 1_000
 
 
-async def test_a_silent_command_ends_when_its_user_leaves(
+async def test_an_exec_without_output_ends_when_the_client_disconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typewriter = Typewriter()
@@ -180,7 +180,7 @@ async def test_a_call_fails_if_the_node_is_down_disconnects_or_does_not_respond(
         assert not calls._calls
 
 
-def test_a_node_that_counts_its_disk_usage_is_awaited_for_ten_minutes() -> None:
+def test_a_disk_usage_call_waits_ten_minutes_for_the_nodes_response() -> None:
     node = a_node()
     store = make_store(node)
     request = pb.AgentCall(disk_usage=pb.DiskUsageCall())
@@ -218,7 +218,7 @@ async def test_only_calls_with_images_and_volumes_count_as_bulk_transfers() -> N
     assert events == ["begun", "ended"] * 2
 
 
-async def test_only_the_node_that_was_asked_may_answer() -> None:
+async def test_only_the_node_that_received_a_call_may_respond_to_it() -> None:
     node = a_node()
     store = make_store(node)
 

@@ -74,7 +74,7 @@ async def test_a_report_and_a_hook_reach_the_leader_in_the_nodes_name(through_a_
     leader.call_hook.assert_awaited_once_with(b"digest", True)
 
 
-async def test_the_leaders_error_ends_a_stream_that_is_still_written_to(through_a_follower):
+async def test_a_leader_error_ends_a_forwarded_stream_that_the_caller_still_writes_to(through_a_follower):
     async def endless():
         while True:
             yield pb.LogBatch(subscription_id="gone")

@@ -161,7 +161,7 @@ async def test_a_node_that_disconnects_causes_a_warning(monkeypatch: pytest.Monk
     assert reader.warnings == ["incomplete log stream: node h was disconnected (web.1)"]
 
 
-async def test_following_includes_new_tasks_and_ends_when_the_service_is_removed() -> None:
+async def test_following_logs_includes_new_tasks_and_ends_when_the_service_is_removed() -> None:
     node = a_node()
     service = a_service()
     store = make_store(node, service)
@@ -184,7 +184,7 @@ async def test_following_includes_new_tasks_and_ends_when_the_service_is_removed
         await agent.close()
 
 
-async def test_following_a_crash_loop_forgets_the_tasks_that_were_deleted() -> None:
+async def test_following_the_logs_of_a_crash_loop_stops_tracking_deleted_tasks() -> None:
     node, service = a_node(), a_service()
     steady = a_task(service, node_id=node.id)
     store = make_store(node, service, steady)
@@ -203,7 +203,7 @@ async def test_following_a_crash_loop_forgets_the_tasks_that_were_deleted() -> N
     assert subscriptions == 1
 
 
-async def test_following_looks_only_at_tasks_that_change(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_following_logs_examines_only_the_tasks_that_change(monkeypatch: pytest.MonkeyPatch) -> None:
     node = a_node()
     service = a_service()
     store = make_store(node, service, a_task(service, slot=1, node_id=node.id))
@@ -228,7 +228,7 @@ async def test_following_looks_only_at_tasks_that_change(monkeypatch: pytest.Mon
     assert looked_at == ["web.2"]
 
 
-async def test_a_reader_that_goes_away_ends_the_subscription() -> None:
+async def test_a_log_reader_that_disconnects_ends_the_subscription() -> None:
     node = a_node()
     service = a_service()
     store = make_store(node, service, a_task(service, node_id=node.id))
@@ -255,7 +255,7 @@ async def test_logs_of_a_service_that_does_not_exist_are_not_found() -> None:
             await Reader(_broker(store, dispatcher), "nothing").finished()
 
 
-async def test_following_resumes_after_a_reconnect_without_duplicate_lines() -> None:
+async def test_following_logs_resumes_after_a_reconnect_without_duplicate_lines() -> None:
     node = a_node()
     service = a_service()
     task = a_task(service, node_id=node.id)
@@ -290,7 +290,7 @@ async def test_following_resumes_after_a_reconnect_without_duplicate_lines() -> 
     assert reader.warnings[0] == "incomplete log stream: node h was disconnected (web.1)"
 
 
-async def test_no_line_is_lost_with_a_node_that_waits_for_a_slow_reader(
+async def test_no_log_line_is_lost_while_a_slow_reader_causes_backpressure_on_a_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logbroker, "QUEUE_BATCHES_MAX", 1)
@@ -391,7 +391,7 @@ async def test_following_a_stack_includes_services_that_are_added_later() -> Non
 
 
 @pytest.mark.parametrize("has_session", [True, False], ids=["cut off", "restarting"])
-async def test_silent_nodes_that_are_still_ready_are_named_and_not_waited_for(
+async def test_unresponsive_ready_nodes_are_named_in_the_log_stream_and_not_awaited(
     monkeypatch: pytest.MonkeyPatch, has_session: bool
 ) -> None:
     monkeypatch.setattr(logbroker, "RESPONSE_SECONDS", 0.05)
@@ -439,7 +439,7 @@ async def test_following_warns_of_an_unresponsive_node_and_delivers_its_lines_la
     assert not any(response.is_incomplete for response in rest)
 
 
-async def test_following_ends_as_incomplete_if_a_node_never_returns() -> None:
+async def test_following_logs_ends_as_incomplete_if_a_node_never_reconnects() -> None:
     node, service = a_node(state=pb.NODE_STATE_DOWN), a_service()
     store = make_store(node, service, a_task(service, node_id=node.id))
 
@@ -452,7 +452,7 @@ async def test_following_ends_as_incomplete_if_a_node_never_returns() -> None:
     assert rest[-1].is_incomplete
 
 
-async def test_the_history_lasts_until_every_node_has_sent_its_existing_lines() -> None:
+async def test_the_log_history_phase_lasts_until_every_node_has_sent_its_existing_lines() -> None:
     nodes = [a_node("a"), a_node("b")]
     service = a_service()
     store = make_store(*nodes, service, *(a_task(service, node_id=node.id) for node in nodes))

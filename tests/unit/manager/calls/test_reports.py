@@ -77,7 +77,7 @@ async def test_unresponsive_nodes_get_an_error_while_the_other_reports_are_retur
     assert found[nodes[0].id].asked.ToDatetime() == NOW.replace(tzinfo=None)
 
 
-async def test_a_node_that_loses_its_session_for_a_moment_is_asked_again() -> None:
+async def test_a_report_is_requested_again_from_a_node_that_briefly_loses_its_session() -> None:
     node = a_node("a")
     async with leading(store := make_store(node)) as dispatcher:
         collector = a_collector(store, dispatcher)

@@ -99,7 +99,9 @@ def virtually(test):
 @pytest.mark.parametrize("says", ["hello", "not_ready"])
 @pytest.mark.parametrize("advertised", [NEW, OLD])
 @virtually
-async def test_a_copy_is_refused_and_named_while_the_original_lives(advertised, says, is_relayed):
+async def test_a_cloned_node_is_refused_and_reported_while_the_original_is_connected(
+    advertised, says, is_relayed
+):
     site = NodeAndLeader()
     original = Daemon(site, OLD, is_relayed=is_relayed)
     copy = Daemon(site, advertised, source=NEW, says=says, after=5)

@@ -56,7 +56,7 @@ async def test_a_new_leader_does_not_resend_published_services_that_an_agent_has
         await agent.close()
 
 
-async def test_an_agent_that_has_missed_a_change_gets_all_services_again() -> None:
+async def test_an_agent_that_missed_a_change_is_sent_all_services_again() -> None:
     store = _a_store()
     before = await _told_before(store)
     await change_task(store, SERVING.id, state=pb.TASK_STATE_FAILED)

@@ -84,7 +84,7 @@ async def test_task_leaves_the_balancer_before_it_is_stopped(connect) -> None:
         await until_stopped(own, task)
 
 
-async def test_no_task_is_stopped_early_because_its_leader_was_replaced(connect) -> None:
+async def test_a_leader_change_does_not_stop_a_draining_task_early(connect) -> None:
     store, a, b, _, task = _world()
 
     async with leading(store) as dispatcher:
@@ -101,7 +101,7 @@ async def test_no_task_is_stopped_early_because_its_leader_was_replaced(connect)
     assert own.desired(task.id) == pb.TASK_STATE_RUNNING
 
 
-async def test_an_agent_that_never_confirms_holds_a_shutdown_up_only_for_a_while(connect) -> None:
+async def test_an_agent_that_never_confirms_delays_a_task_shutdown_only_until_a_timeout(connect) -> None:
     store, a, b, _, task = _world()
 
     async with leading(store, confirm_wait_seconds=0.3) as dispatcher:
@@ -179,7 +179,7 @@ async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_c
         await until_stopped(own, task)
 
 
-async def test_a_task_that_may_return_is_a_last_resort_and_drains_when_it_is_abandoned(
+async def test_a_task_on_a_down_node_is_a_fallback_endpoint_and_drains_when_abandoned(
     connect,
 ) -> None:
     store, a, b, service, task = _world()
@@ -203,7 +203,7 @@ async def test_a_task_that_may_return_is_a_last_resort_and_drains_when_it_is_aba
 
 
 @pytest.mark.integration
-async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up(connect) -> None:
+async def test_shutdowns_wait_for_a_slow_node_again_once_it_has_caught_up(connect) -> None:
     store, a, b, service, task = _world()
     following = a_serving_task(service, a.id, slot=3)
     await store.update(lambda tx: tx.create(following))
@@ -243,7 +243,7 @@ async def test_a_node_that_connects_late_gets_the_full_timeout_to_confirm(connec
         assert not dispatcher.draining.slow_nodes
 
 
-async def test_a_new_leader_holds_a_shutdown_back_also_from_a_node_that_is_down(connect) -> None:
+async def test_a_new_leader_also_withholds_a_task_shutdown_from_a_node_that_is_down(connect) -> None:
     store, a, b, _, task = _world()
     await _set_state(store, a.id, pb.NODE_STATE_DOWN)
 
@@ -257,7 +257,7 @@ async def test_a_new_leader_holds_a_shutdown_back_also_from_a_node_that_is_down(
         await until_stopped(own, task)
 
 
-async def test_a_task_of_a_removed_service_leaves_the_balancers_first_too(connect) -> None:
+async def test_a_task_of_a_removed_service_leaves_the_balancers_before_it_is_stopped(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as dispatcher:
@@ -286,7 +286,7 @@ async def test_a_task_without_published_ports_is_stopped_at_once(connect) -> Non
         await until_stopped(own, task)
 
 
-async def test_a_new_leader_waits_for_the_nodes_to_confirm_its_own_table(connect) -> None:
+async def test_a_new_leader_waits_for_the_nodes_to_confirm_its_endpoint_table(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as first:
@@ -307,7 +307,7 @@ async def test_a_new_leader_waits_for_the_nodes_to_confirm_its_own_table(connect
         await until_stopped(own, task)
 
 
-async def test_a_new_leader_waits_too_when_the_only_service_was_removed(connect) -> None:
+async def test_a_new_leader_waits_for_confirmations_even_if_the_only_service_was_removed(connect) -> None:
     store, a, b, service, task = _world()
     await store.update(lambda tx: tx.delete(pb.Service, service.id))
     await change_task(store, task.id, desired=pb.TASK_STATE_REMOVE)

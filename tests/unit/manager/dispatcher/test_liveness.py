@@ -69,7 +69,7 @@ async def test_the_first_session_of_a_node_ends_the_inheritance_of_labels_from_a
         assert not any(node.status.is_from_backup for node in store.view.nodes)
 
 
-async def test_a_node_that_can_run_no_tasks_is_down_with_its_reason() -> None:
+async def test_a_node_that_cannot_run_tasks_is_marked_down_with_the_reason() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -108,7 +108,7 @@ async def test_nodes_of_a_large_swarm_send_heartbeats_less_often(nodes: int, sec
         assert agent.info.heartbeat_period_ns / 1e9 == pytest.approx(seconds, rel=HEARTBEAT_JITTER)
 
 
-async def test_agents_hear_of_another_heartbeat_period_in_the_middle_of_a_session() -> None:
+async def test_agents_receive_a_changed_heartbeat_period_during_their_session() -> None:
     node = a_node()
     cluster = a_cluster()
     store = make_store(node, cluster)
@@ -180,7 +180,7 @@ async def test_a_node_that_returns_is_ready_again() -> None:
 
 
 @pytest.mark.integration
-async def test_a_new_leader_waits_for_nodes_before_it_calls_them_down() -> None:
+async def test_a_new_leader_waits_for_nodes_to_reconnect_before_marking_them_down() -> None:
     here, gone = a_node("here"), a_node("gone")
     store = make_store(here, gone)
 
@@ -371,7 +371,7 @@ def test_a_down_node_whose_certificate_has_expired_is_shown_as_refused() -> None
     assert run_virtually(messages) == ["its certificate has expired", "", "", ""]
 
 
-async def test_the_return_time_is_stored_only_for_an_agent_that_checks_its_tasks() -> None:
+async def test_a_nodes_reconnection_time_is_stored_only_if_its_agent_checks_its_tasks() -> None:
     node = a_node(state=pb.NODE_STATE_DOWN)
     store = make_store(node)
     liveness = Liveness(store, now=lambda: NOW, period_seconds=lambda: 1.0)

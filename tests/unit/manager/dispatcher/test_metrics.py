@@ -30,7 +30,7 @@ def moved(
     return ObjectChange(pb.CHANGE_KIND_UPDATE, 1, old, new)
 
 
-def test_placing_and_starting_are_timed_once_each() -> None:
+def test_task_placement_and_start_durations_are_each_recorded_once() -> None:
     metrics, web = TaskMetrics(), a_service()
 
     metrics.note(moved(web, pb.TASK_STATE_PENDING, pb.TASK_STATE_ASSIGNED, seconds=0.5))
@@ -51,7 +51,7 @@ def test_a_failure_is_counted_only_if_the_task_was_desired_to_run() -> None:
     assert metrics.failures[web.id] == 1
 
 
-def test_a_removed_service_is_forgotten() -> None:
+def test_the_metrics_of_a_removed_service_are_dropped() -> None:
     metrics, web = TaskMetrics(), a_service()
     metrics.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED))
 
@@ -60,7 +60,7 @@ def test_a_removed_service_is_forgotten() -> None:
     assert not metrics.failures
 
 
-def test_a_heartbeat_is_late_by_what_it_took_beyond_its_period() -> None:
+def test_heartbeat_lateness_is_the_time_beyond_the_heartbeat_period() -> None:
     async def story() -> None:
         node = a_node()
         async with leading(make_store(node), heartbeat_seconds=5) as dispatcher:

@@ -40,7 +40,7 @@ async def test_a_hello_makes_the_node_ready_and_stores_its_address_and_descripti
         await agent.close()
 
 
-async def test_an_agent_without_address_has_the_one_the_manager_sees() -> None:
+async def test_an_agent_that_reports_no_address_gets_the_peer_address_of_its_connection() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -53,21 +53,21 @@ async def test_an_agent_without_address_has_the_one_the_manager_sees() -> None:
         await agent.close()
 
 
-async def test_a_node_that_is_not_of_the_swarm_is_refused() -> None:
+async def test_a_node_that_is_not_a_swarm_member_is_refused_a_session() -> None:
     async with leading(make_store(a_node())) as dispatcher:
         agent = await FakeAgent(dispatcher, "stranger").connect()
 
     assert isinstance(agent.error, NotFound)
 
 
-async def test_the_first_node_is_not_called_removed_before_its_swarm_is_stored() -> None:
+async def test_the_first_node_is_not_reported_as_removed_before_its_swarm_is_stored() -> None:
     async with leading(make_store()) as dispatcher:
         agent = await FakeAgent(dispatcher, "first").connect()
 
     assert isinstance(agent.error, Unavailable)
 
 
-async def test_a_message_that_only_a_later_version_knows_ends_no_session() -> None:
+async def test_an_unknown_message_from_a_newer_version_does_not_end_the_session() -> None:
     node = a_node()
 
     async with leading(make_store(node)) as dispatcher:
@@ -104,7 +104,7 @@ async def test_a_connecting_node_does_not_wake_the_waiters_for_other_nodes(
             await agent.close()
 
 
-async def test_a_manager_that_does_not_lead_refuses() -> None:
+async def test_a_follower_refuses_sessions() -> None:
     node = a_node()
     async with leading(make_store(node)) as dispatcher:
         pass
@@ -138,7 +138,7 @@ async def test_the_end_of_leadership_ends_sessions() -> None:
     await agent.close()
 
 
-async def test_a_session_that_begins_when_its_agent_has_just_gone_is_ended(
+async def test_a_session_is_closed_if_its_agent_disconnects_as_it_begins(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = a_node()
@@ -224,7 +224,7 @@ async def test_desired_states_are_sent_to_the_agent_but_its_own_reports_are_not_
         await agent.close()
 
 
-async def test_secrets_come_with_the_first_task_that_needs_them_and_go_with_the_last() -> None:
+async def test_secrets_are_sent_with_the_first_task_that_needs_them_and_removed_with_the_last() -> None:
     node = a_node()
     secret = a_secret()
     service = a_service()
@@ -252,7 +252,7 @@ async def test_secrets_come_with_the_first_task_that_needs_them_and_go_with_the_
 
 
 @pytest.mark.integration
-async def test_more_data_than_a_message_may_hold_comes_in_parts_before_its_tasks() -> None:
+async def test_data_above_the_message_size_limit_is_sent_in_parts_before_its_tasks() -> None:
     node = a_node()
     service = a_service()
     container = service.spec.task_template.container_spec
@@ -298,7 +298,7 @@ async def test_heartbeats_are_answered() -> None:
         await agent.close()
 
 
-async def test_statuses_only_move_forward() -> None:
+async def test_a_task_status_never_moves_back_to_an_earlier_state() -> None:
     node = a_node()
     service = a_service()
     task = a_task(service, state=pb.TASK_STATE_STARTING, node_id=node.id)
@@ -443,7 +443,7 @@ def _few_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.manager.dispatcher.statuses.RETRY_SECONDS", 0.01)
 
 
-async def test_a_busy_agent_gets_what_it_has_missed_in_one_message() -> None:
+async def test_a_busy_agent_gets_all_missed_changes_in_one_message() -> None:
     serving, busy = a_node("serving"), a_node("busy")
     service = a_published_service()
     tasks = [a_serving_task(service, serving.id, slot=slot) for slot in range(1, 10)]
@@ -466,7 +466,9 @@ async def test_a_busy_agent_gets_what_it_has_missed_in_one_message() -> None:
 
 
 @pytest.mark.integration
-async def test_an_agent_that_confirms_nothing_still_hears_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_agent_that_never_acknowledges_assignments_still_receives_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("swarmlet.manager.dispatcher.session.DELTAS_AHEAD_SECONDS", 0.05)
     serving, stuck = a_node("serving"), a_node("stuck")
     service = a_published_service()

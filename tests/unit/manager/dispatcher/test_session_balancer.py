@@ -54,7 +54,7 @@ class Cluster:
         pytest.param({"leader": 0, "a": 0}, {"leader": 0, "a": 0}, id="no agents"),
     ],
 )
-def test_agents_settle_where_each_manager_has_its_share(
+def test_agents_end_up_evenly_distributed_over_the_managers(
     before: dict[str, int], after: dict[str, int]
 ) -> None:
     cluster = Cluster(**before)
@@ -65,7 +65,7 @@ def test_agents_settle_where_each_manager_has_its_share(
     assert cluster.settle() == 0
 
 
-def test_an_agent_stays_while_somebody_reads_its_logs_or_runs_a_command_there() -> None:
+def test_an_agent_is_not_redirected_while_it_serves_logs_or_an_exec() -> None:
     cluster = Cluster(leader=20, a=0, b=0)
     used = cluster.held[""][3]
     used.users = 1
@@ -92,7 +92,7 @@ def test_agents_that_can_reach_only_the_leader_are_redirected_only_once() -> Non
     assert sorted(sent) == sorted({f"w{number}" for number in range(20)})
 
 
-def test_one_round_spreads_its_agents_and_gives_no_manager_more_than_its_share() -> None:
+def test_one_balancing_round_spreads_agents_and_gives_no_manager_more_than_its_share() -> None:
     found = moves(Cluster(leader=4, a=1, b=1).held, random.Random(1))
 
     assert sorted(target for _, target in found) == ["a", "a", "b", "b"]

@@ -67,7 +67,7 @@ async def test_each_of_many_reports_is_confirmed_once_when_it_is_stored(
     assert set(confirmed.values()) == {1}
 
 
-async def test_of_a_backlog_only_the_latest_status_of_each_task_is_stored() -> None:
+async def test_only_the_latest_status_of_each_task_in_a_backlog_is_stored() -> None:
     service, nodes = a_service(), [a_node(f"node{number}") for number in range(REPORTS_AT_A_TIME)]
     tasks = [a_task(service, n, pb.TASK_STATE_ASSIGNED, node_id=node.id) for n, node in enumerate(nodes, 1)]
     store = make_store(service, *nodes, *tasks)
@@ -161,7 +161,7 @@ async def test_a_failure_during_a_partition_is_stored_for_a_task_without_restart
     assert (status.state, status.err) == (pb.TASK_STATE_FAILED, "exit 1")
 
 
-async def test_a_task_that_failed_stays_failed_when_its_node_says_so_again() -> None:
+async def test_a_failed_task_stays_failed_when_its_node_reports_the_failure_again() -> None:
     """As every node does for a new leader; the task has been replaced by then."""
     task = a_task(a_service(), state=pb.TASK_STATE_FAILED, node_id="n1")
     task.desired_state = pb.TASK_STATE_SHUTDOWN

@@ -90,7 +90,7 @@ async def some_rounds():
     await asyncio.sleep(20 * transport_switch.INTERVAL_SECONDS)
 
 
-async def test_a_swarm_changes_to_the_stream_when_it_grows_and_back_when_it_shrinks(tmp_path):
+async def test_agents_switch_to_the_stream_transport_as_the_swarm_grows_and_back_as_it_shrinks(tmp_path):
     async with a_swarm(tmp_path, 99) as swarm:
         session = await swarm.session()
         assert (session.transport, swarm.link.transport) == (GRPC, "grpc")
@@ -110,7 +110,7 @@ async def test_a_swarm_changes_to_the_stream_when_it_grows_and_back_when_it_shri
         assert (session.transport, swarm.link.transport) == (GRPC, "grpc")
 
 
-async def test_an_agent_that_starts_in_a_large_swarm_has_no_session_over_grpc_first(tmp_path):
+async def test_an_agent_that_starts_in_a_large_swarm_does_not_open_a_grpc_session_first(tmp_path):
     async with a_swarm(tmp_path, 100) as swarm:
         assert (await swarm.session()).transport == STREAM
 
@@ -156,7 +156,7 @@ async def test_an_agent_uses_the_stream_if_the_leader_names_no_transport(tmp_pat
         assert session.transport == STREAM
 
 
-async def test_an_agent_asks_a_manager_again_without_another_handshake():
+async def test_an_agent_retries_a_manager_without_another_handshake():
     store = make_store(NODE)
     async with leading(store, managers=()) as follower:
         broker = LogBroker(store, follower.sessions, now=lambda: NOW, rng=random.Random(5))

@@ -31,7 +31,7 @@ async def test_a_report_with_an_unknown_task_state_is_confirmed_but_ignored() ->
         await agent.close()
 
 
-def test_the_error_of_a_task_is_cut_because_programs_write_it() -> None:
+def test_a_long_task_error_is_truncated() -> None:
     task = a_task(a_service())
     report = pb.StatusReport()
     report.updates.add(task_id=task.id, status=pb.TaskStatus(err="x" * 1_000_000))
@@ -110,7 +110,7 @@ def test_an_oversized_node_description_is_refused() -> None:
         validation.check_description(description)
 
 
-def test_reports_that_cannot_be_stored_do_not_pile_up() -> None:
+def test_reports_that_cannot_be_stored_do_not_accumulate() -> None:
     writer = StatusWriter(make_store(), now=lambda: NOW)
     for _ in range(statuses.REPORTS_WAITING_MAX):
         writer.add(Report("n1", [], lambda: None))

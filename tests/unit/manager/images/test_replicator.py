@@ -113,7 +113,7 @@ async def swarm(monkeypatch):
     return Swarm()
 
 
-async def test_one_upload_reaches_three_nodes_of_its_platform_and_the_next_leaves_out_their_layers(swarm):
+async def test_a_push_reaches_three_nodes_of_its_platform_and_a_second_push_skips_existing_layers(swarm):
     first, second, again = [await swarm.push(version) for version in (1, 2, 2)]
 
     assert [first[0].layers_present, second[0].layers_present] == [0, 1]
@@ -142,7 +142,7 @@ async def test_a_push_whose_nodes_lost_their_sessions_can_be_repeated(swarm):
     assert [data for _, data in swarm.received if data == b"upload"] == []
 
 
-async def test_a_push_fails_if_too_few_nodes_have_room(swarm):
+async def test_a_push_fails_if_too_few_nodes_have_free_disk_space(swarm):
     swarm.full |= {"a", "b"}
 
     with pytest.raises(
@@ -151,7 +151,7 @@ async def test_a_push_fails_if_too_few_nodes_have_room(swarm):
         await swarm.push(1)
 
 
-async def test_an_upload_that_breaks_leaves_nothing(swarm):
+async def test_an_interrupted_upload_leaves_no_data_behind(swarm):
     with pytest.raises(Unavailable):
         await swarm.push(1, breaks=True)
 
@@ -182,7 +182,7 @@ async def test_the_copy_of_a_lost_node_is_replaced_from_a_node_that_answers(swar
     assert swarm.received[-1] == ("d", b"from c")
 
 
-async def test_a_task_gets_its_image_or_the_reason_why_not(swarm):
+async def test_a_task_gets_its_image_or_an_error_with_the_reason(swarm):
     await swarm.push(1)
 
     await swarm.assign(1, "d")
@@ -271,7 +271,7 @@ async def test_a_node_with_a_changed_copy_cannot_keep_a_push_from_uploading(swar
     assert ("b", b"upload") in swarm.received
 
 
-async def test_an_image_outlives_its_service_by_an_hour(swarm):
+async def test_an_image_is_kept_for_an_hour_after_its_service_is_removed(swarm):
     await swarm.push(1)
     service = await created(swarm.fixture, a_spec(image=a_push(1).spec.name))
     replicator = ImageReplicator(swarm.fixture.store, swarm.transfers, lambda: swarm.now)

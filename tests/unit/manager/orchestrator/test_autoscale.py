@@ -149,14 +149,14 @@ def test_replicas_stay_between_minimum_and_maximum_at_any_load() -> None:
         assert cluster.service().autoscale_status.message == reason
 
 
-def test_without_measurements_nothing_changes() -> None:
+def test_the_replica_count_is_unchanged_without_cpu_measurements() -> None:
     with autoscaled(5) as cluster:
         cluster.run(900)
 
         assert len(cluster.running()) == 5
 
 
-def test_a_rollback_leaves_as_many_replicas_as_are_needed_now() -> None:
+def test_a_rollback_keeps_the_currently_needed_replica_count() -> None:
     with autoscaled() as cluster:
         cluster.update_service(image="image:2")
         cluster.run(30)
@@ -253,14 +253,14 @@ def test_a_service_is_planned_every_fifteen_seconds_while_it_has_autoscaling():
         (2, 0.1, None),
     ],
 )
-def test_a_step_stays_within_the_bounds_and_says_why_it_was_taken(replicas, cpus, expected):
+def test_a_scaling_step_stays_within_the_bounds_and_records_its_reason(replicas, cpus, expected):
     scaling = Scaling(a_scaled_service(replicas))
     scaling.plan(cpus)
 
     assert scaling.step(cpus, 300) == expected
 
 
-def test_hundreds_of_replicas_that_meet_the_target_are_left_alone():
+def test_hundreds_of_replicas_that_meet_the_cpu_target_are_not_scaled():
     assert Scaling(a_scaled_service(300, max=400)).step(0.5) is None
 
 
@@ -271,7 +271,7 @@ def test_use_is_measured_against_the_reservation_or_else_the_limit_or_one_cpu(re
     assert Scaling(a_scaled_service(4, template={"resources": resources})).step(1.5)[0] == replicas
 
 
-def test_the_next_step_comes_a_whole_interval_after_the_last():
+def test_a_full_interval_passes_between_scaling_steps():
     scaling = Scaling(a_scaled_service(2))
     scaling.view.services.put(scaling.written(scaling.plan(2)))
 
@@ -329,7 +329,7 @@ def test_the_reason_for_not_scaling_up_is_cleared_once_the_replicas_suffice():
     assert Scaling(service).step(0.5) == (8, "")
 
 
-def test_privileges_that_are_not_allowed_only_keep_a_service_from_growing():
+def test_disallowed_privileges_block_only_scaling_up():
     assert Scaling(a_scaled_service(4, template=PRIVILEGED)).step(0.5) is None
     assert Scaling(a_scaled_service(9, template=PRIVILEGED)).step(0.5)[0] == 8
 
@@ -358,7 +358,7 @@ def test_a_step_is_dropped_if_the_service_was_removed_or_scaled_since_the_plan(m
         (a_service(), 1),
     ],
 )
-def test_the_previous_spec_is_scaled_too_within_its_own_bounds(previous, replicas):
+def test_scaling_also_updates_the_previous_spec_within_that_specs_bounds(previous, replicas):
     service = a_scaled_service(2)
     service.previous_spec.CopyFrom(previous.spec)
     scaling = Scaling(service)

@@ -267,7 +267,7 @@ def test_stopping_an_unavailable_task_spends_no_budget(task):
         (1, -100, {"updated_at": at(-4), "availability": pb.NODE_AVAILABILITY_DRAIN}, 1, False),
     ],
 )
-def test_the_first_stop_waits_until_the_other_replicas_nodes_have_proved_alive(
+def test_the_first_task_stop_waits_until_the_other_replicas_nodes_are_confirmed_alive(
     limit, began, changed, period, waits
 ):
     objects = [old(node="own"), old(2), a_node("own", id="own", **changed)]
@@ -292,7 +292,7 @@ def test_the_first_stop_waits_until_the_other_replicas_nodes_have_proved_alive(
         (limited(0), unplaced(new, 1), True),
     ],
 )
-def test_no_successor_takes_the_room_that_an_awaited_replica_needs(service, other, is_allowed):
+def test_no_successor_takes_the_resources_that_an_awaited_replica_needs(service, other, is_allowed):
     task = old()
 
     assert RolloutState(service, task, other).context.budget.allows_preparing(task) == is_allowed

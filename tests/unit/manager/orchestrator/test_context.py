@@ -162,7 +162,7 @@ def test_the_tasks_of_a_slot_are_sorted_by_age(count):
         ({"state": STARTING}, {"state": PENDING}, "newer"),
     ],
 )
-def test_the_best_task_is_healthy_runs_has_run_two_seconds_may_start_and_is_new_in_this_order(
+def test_tasks_rank_by_health_then_running_then_uptime_then_startability_then_newness(
     kind, revision, older, newer, best
 ):
     tasks = [a_task(WEB, name="older", **older, **revision), a_task(WEB, name="newer", **newer, **revision)]

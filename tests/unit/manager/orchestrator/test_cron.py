@@ -53,7 +53,7 @@ def leave_without_leader(cluster: Cluster, until: datetime) -> None:
     cluster.change_leader()
 
 
-def test_a_scheduled_job_runs_at_its_times_only() -> None:
+def test_a_scheduled_job_runs_only_at_its_scheduled_times() -> None:
     with Cluster(a_node(), a_job(schedule=EVERY_FIVE, task_template=DONE)) as cluster:
         cluster.run(54)
         assert cluster.tasks("job") == []
@@ -103,7 +103,7 @@ def test_a_node_without_room_does_not_keep_a_global_job_from_its_next_run_on_the
         assert sum(map(has_completed, cluster.tasks("job"))) == 2
 
 
-def test_leaders_that_change_neither_repeat_nor_forget_a_run() -> None:
+def test_leader_changes_neither_repeat_nor_skip_a_scheduled_run() -> None:
     with Cluster(a_node(), a_job(schedule=EVERY_FIVE, task_template=DONE)) as cluster:
         for _ in range(90):
             cluster.run(10.01)
@@ -211,7 +211,7 @@ def test_a_slightly_late_run_does_not_count_as_missed() -> None:
         assert runs(cluster) == ["03:35"]
 
 
-def test_a_clock_that_was_ahead_does_not_put_runs_off() -> None:
+def test_a_clock_that_was_ahead_does_not_postpone_runs() -> None:
     with Cluster(a_node(), a_job(schedule=EVERY_FIVE, task_template=DONE)) as cluster:
         cluster.set_clock(NOW + timedelta(hours=10))
         cluster.run(10)
@@ -232,7 +232,7 @@ def test_a_schedule_is_evaluated_in_its_time_zone() -> None:
         assert next_run(cluster) == "03:30:00"
 
 
-def test_a_run_is_not_repeated_in_the_hour_that_comes_twice() -> None:
+def test_a_run_is_not_repeated_when_daylight_saving_time_repeats_an_hour() -> None:
     schedule = pb.Schedule(cron="30 2 * * *", time_zone="Europe/Berlin")
     with Cluster(a_node(), a_job(schedule=schedule)) as cluster:
         cluster.set_clock(datetime(2026, 10, 25, 0, 29, tzinfo=UTC))
@@ -314,7 +314,7 @@ def test_the_stored_time_of_the_next_run_is_kept_despite_a_minute_of_clock_skew(
 
 
 @pytest.mark.parametrize(("now", "due"), [("03:04:59", ""), ("03:03:59", "03:10")])
-def test_a_time_that_is_missing_or_too_far_off_is_set_without_a_run(now, due):
+def test_a_missing_or_too_distant_next_run_time_is_reset_without_starting_a_run(now, due):
     status, _ = planned(now, due)
 
     assert (status.next_run.ToDatetime(UTC), status.job_iteration.index) == (at("03:05"), 200)
@@ -347,7 +347,7 @@ def test_a_run_starts_up_to_a_minute_late_and_is_skipped_after_that(now, run, sk
         (pb.SCHEDULE_CONCURRENCY_ALLOW, True, 100, 100, "100 earlier runs had not ended"),
     ],
 )
-def test_up_to_a_hundred_runs_go_on_at_once_if_allowed(
+def test_up_to_a_hundred_runs_overlap_if_concurrency_is_allowed(
     concurrency, is_running, earlier, earlier_after, reason
 ):
     schedule = every_five(concurrency=concurrency)
@@ -365,7 +365,7 @@ def test_a_job_that_has_changed_since_the_plan_is_not_written(due):
 
 
 @pytest.mark.parametrize(("cron", "second"), [("30 2 * * *", 0), ("0 30 2 * * *", 0), ("15 30 2 * * *", 15)])
-def test_a_fixed_time_comes_once_on_both_days_of_daylight_saving(cron: str, second: int) -> None:
+def test_a_fixed_time_is_due_once_on_both_daylight_saving_transition_days(cron: str, second: int) -> None:
     schedule = pb.Schedule(cron=cron, time_zone="Europe/Berlin")
 
     spring = jobs.next_run(schedule, datetime(2027, 3, 28, tzinfo=UTC))
@@ -387,7 +387,7 @@ def test_a_fixed_time_comes_once_on_both_days_of_daylight_saving(cron: str, seco
         ("5 3 * * *", timedelta(days=30, hours=1), timedelta(days=-30)),
     ],
 )
-def test_after_a_step_back_no_run_is_repeated_and_no_job_pauses(
+def test_setting_the_clock_back_repeats_no_run_and_pauses_no_job(
     cron: str, back: timedelta, due: timedelta
 ) -> None:
     ran = NOW.replace(minute=5, second=0)

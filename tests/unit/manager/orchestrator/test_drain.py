@@ -62,7 +62,7 @@ class FullNode(Cluster):
 
 
 @both_causes
-def test_only_a_few_services_are_down_at_a_time(cause):
+def test_a_drain_takes_down_only_a_few_services_at_a_time(cause):
     with FullNode(*services(10)) as cluster:
         cluster.empty(4, cause)
 
@@ -70,7 +70,7 @@ def test_only_a_few_services_are_down_at_a_time(cause):
 
 
 @pytest.mark.parametrize(("processors", "moves"), [(2, 2), (8, 8), (64, MOVES_MAX)])
-def test_the_pace_follows_the_processors_of_the_available_nodes(processors, moves):
+def test_the_drain_rate_depends_on_the_cpu_count_of_the_available_nodes(processors, moves):
     with FullNode(*services(20), other_cpus=processors) as cluster:
         cluster.add(a_node("paused", cpus=64, availability=pb.NODE_AVAILABILITY_PAUSE))
         cluster.add(a_node("down", cpus=64, state=pb.NODE_STATE_DOWN))
@@ -108,7 +108,7 @@ def test_a_task_stops_only_when_its_successor_is_prepared():
         assert cluster.stopped_after["web"] >= 8
 
 
-def test_successors_that_are_prepared_together_take_over_in_turn():
+def test_successors_that_are_prepared_together_take_over_one_after_another():
     with FullNode(*services(10, "endless pull")) as cluster:
         cluster.set_node(cluster.node, **DRAIN)
         cluster.run(40)
@@ -159,7 +159,7 @@ def test_of_two_replicas_that_stop_first_one_always_runs():
 
 
 @both_causes
-def test_a_global_task_stops_when_the_replicas_have_ended(cause):
+def test_a_global_task_on_a_draining_node_stops_after_the_replicas_have_ended(cause):
     with FullNode(a_global_service("logs"), service("web", "stubborn")) as cluster:
         cluster.empty(4, cause)
 
@@ -187,13 +187,13 @@ def test_tasks_that_are_slow_to_stop_hold_up_no_others():
         assert cluster.stopped_after["web"] < 2
 
 
-def test_services_that_depend_on_each_other_leave():
+def test_mutually_dependent_services_are_moved_off_a_drained_node():
     with FullNode(service("a", needs=["b"]), service("b", needs=["a"])) as cluster:
         cluster.empty(2)
 
 
 @pytest.mark.integration
-def test_a_shutdown_speeds_up_to_meet_its_deadline():
+def test_a_node_shutdown_speeds_up_its_drain_to_meet_the_deadline():
     with FullNode(*services(50, "sluggish")) as cluster:
         cluster.empty(EVACUATE_SECONDS - 15, SHUTDOWN)
 

@@ -126,7 +126,7 @@ def test_an_update_begins_when_the_gate_closes(service, expected):
     assert (status.state, status.message, seconds_of(status.started_at)) == expected
 
 
-def test_a_held_update_goes_on_when_the_spec_has_no_gates_any_more():
+def test_a_held_update_continues_when_the_spec_no_longer_has_gates():
     after = reviewed(with_unseen_spec({}, HELD, stage=CANARY, **STABLE), old())
 
     assert (after.HasField("gate"), after.update_status.state) == (False, UPDATING)
@@ -143,7 +143,7 @@ def test_a_superseding_revision_resets_the_gate_and_keeps_the_stable_revision(ke
     assert (after.stable.spec.container_spec.image, after.stable_digest) == ("image:1", LOW)
 
 
-def test_the_stable_revision_is_the_last_good_one_whatever_the_tasks_run():
+def test_the_stable_revision_is_the_last_good_one_regardless_of_the_tasks_revisions():
     service = with_unseen_spec(BOTH, digest=LOW)
     service.last_good.spec.task_template.container_spec.image = "good"
 
@@ -244,7 +244,7 @@ def test_a_global_canary_is_on_a_node_that_the_new_revision_may_run_on(mode, nam
         (2, 2, {"held_at": NOW}, CANARY),
     ],
 )
-def test_canaries_that_would_hold_nothing_back_are_skipped(replicas, slots, fields, stage):
+def test_canaries_are_skipped_if_they_would_cover_every_slot_to_update(replicas, slots, fields, stage):
     state = after_rollout_plan(at_canaries(replicas, tasks=2, **fields), *map(old, range(1, slots + 1)))
 
     assert state.service.gate.stage == stage
@@ -280,7 +280,7 @@ def test_a_hold_keeps_its_start_time_unless_the_clock_was_set_back(since, expect
     ("wait", "ending", "requeue"),
     [(0, "", None), (61, ". It goes on by itself at 2026-01-02 03:04:06 UTC", 1)],
 )
-def test_a_hold_writes_nothing_while_it_lasts(wait, ending, requeue):
+def test_a_held_update_causes_no_store_writes(wait, ending, requeue):
     state = after_rollout_plan(
         at_canaries(2, HELD, wait=wait, held_at=at(-60), message=HOLD + ending), *canary(), old(2)
     )

@@ -41,7 +41,7 @@ def completed(cluster: Cluster, run: int = 0) -> list[int]:
     return [t.slot for t in cluster.tasks("job") if has_completed(t) and t.job_iteration.index == run]
 
 
-def test_a_job_completes_once_in_every_slot_and_is_left_alone_then() -> None:
+def test_a_job_completes_once_in_every_slot_and_is_not_rerun() -> None:
     with Cluster(a_node(), a_job("job", 3, task_template=DONE)) as cluster:
         cluster.run(60)
 
@@ -222,7 +222,7 @@ def test_a_global_job_waits_for_a_node_that_is_lost() -> None:
         assert [t.id for t in cluster.running("job")] == [task.id]
 
 
-def test_of_past_runs_of_a_global_job_nothing_is_kept_for_removed_nodes() -> None:
+def test_past_runs_of_a_global_job_keep_no_tasks_of_removed_nodes() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_global_job(task_template=DONE)) as cluster:
         cluster.run(10)
@@ -336,7 +336,7 @@ def test_a_pass_plans_a_bounded_number_of_tasks_of_a_job():
     assert len(planned(JOBS, store_of(a_job("job", 2001), []), "job").edits) == 2000
 
 
-def test_a_run_begins_only_after_the_tasks_of_the_one_before_were_told_to_stop():
+def test_a_run_begins_only_after_the_previous_runs_tasks_were_told_to_stop():
     store = store_of(a_job("job", 3), [(1, AT_WORK | PAST), (2, COMPLETED | PAST)])
 
     assert effects_of(JOBS, store, "job") == ["shutdown job.1"]
@@ -401,7 +401,7 @@ def test_a_global_run_waits_for_a_lost_node_only_if_its_task_may_not_be_repeated
     assert status_of(store).earlier_iterations == earlier
 
 
-def test_runs_at_the_same_time_have_different_slots_and_end_one_by_one():
+def test_concurrent_runs_have_different_slots_and_end_separately():
     store = store_of(a_job(), [(1, AT_WORK | PAST), (2, COMPLETED)], newest=2, earlier=[0, 1])
 
     assert effects_of(JOBS, store, "job") == ["create job.3"]
@@ -419,7 +419,7 @@ def test_a_plan_to_end_a_run_is_dropped_if_the_job_has_changed():
 
 
 @pytest.mark.parametrize(("fields", "newest"), [(COMPLETED, 2), (AT_WORK, 1)])
-def test_a_run_that_is_due_begins_only_if_the_one_before_has_ended(fields, newest):
+def test_a_due_run_begins_only_if_the_previous_run_has_ended(fields, newest):
     job = merged(
         a_job(schedule=pb.Schedule(cron="* * * * *")), job_status={"next_run": NOW.replace(second=0)}
     )
@@ -449,7 +449,7 @@ def test_history_beyond_the_slots_of_a_run_is_removed_unless_runs_may_overlap(co
     assert effects_of(JOBS, store, "job") == ["create job.1", "create job.2", *removed]
 
 
-def test_a_global_job_runs_on_fit_nodes_and_keeps_its_history_on_all_that_exist():
+def test_a_global_job_runs_on_eligible_nodes_and_keeps_history_on_all_existing_nodes():
     job = a_global_job(id="job", task_template=constrained("node.id!=b"))
     job.job_status.job_iteration.index = 1
     past = (a_task(job, 0, **COMPLETED | PAST | {"node_id": name}) for name in ("down", "removed"))

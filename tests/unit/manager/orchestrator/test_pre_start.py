@@ -45,7 +45,7 @@ def planned_steps(service, *objects):
     ("count", "step", "name"),
     [(1, 0, "pre_start"), (2, 0, "pre_start step 1 of 2"), (3, 1, "pre_start step 2 of 3")],
 )
-def test_the_next_step_gets_a_task(count, step, name):
+def test_a_task_is_created_for_the_next_pre_start_step(count, step, name):
     state = planned_steps(at_steps(count, step=step, task=""), a_step(COMPLETE, id="earlier")).commit()
 
     (task,) = state.created
@@ -65,7 +65,7 @@ def test_the_next_step_gets_a_task(count, step, name):
         (pb.ROLLOUT_STAGE_PRE_START, PAUSED),
     ],
 )
-def test_no_step_runs_in_another_stage_or_in_a_pause(stage, state):
+def test_no_step_runs_outside_the_pre_start_stage_or_while_the_update_is_paused(stage, state):
     service = at_steps(task="")
     service.gate.stage = stage
     service.update_status.state = state
@@ -162,14 +162,14 @@ WAITS = {
 
 
 @pytest.mark.parametrize(("timeout", "task", "requeue"), WAITS.values(), ids=WAITS)
-def test_a_step_is_waited_for_until_its_limit(timeout, task, requeue):
+def test_a_running_step_is_awaited_until_its_time_limit(timeout, task, requeue):
     state = planned_steps(at_steps(timeout=timeout), task, down_since(-100))
 
     assert (state.plan.edits, state.requeue) == ([], requeue)
 
 
 @pytest.mark.parametrize("task", [a_step(ran=-10), a_step(PREPARING, created=-600)])
-def test_a_step_is_stopped_at_its_limit_and_has_not_failed_yet(task):
+def test_a_step_is_stopped_at_its_time_limit_but_not_yet_marked_failed(task):
     state = planned_steps(at_steps(timeout=10), task).commit()
 
     assert (state.stopped, state.status.state) == (["step"], UPDATING)
@@ -191,7 +191,7 @@ HAS_STOPPED = {"state": pb.TASK_STATE_SHUTDOWN, "desired": pb.TASK_STATE_SHUTDOW
         (a_step(node="down"), f"it {MAY_STILL_RUN}"),
     ],
 )
-def test_a_step_that_fails_pauses_the_update_and_says_why(task, reason):
+def test_a_failed_step_pauses_the_update_and_records_the_reason(task, reason):
     state = planned_steps(at_steps(timeout=10), task, down_since(-30)).commit()
 
     assert (state.status.state, state.status.message) == (PAUSED, f"web: pre_start failed: {reason}")

@@ -61,7 +61,7 @@ def a_crashing_service(**policy: int) -> pb.Service:
     return service
 
 
-def test_five_ended_tasks_of_a_slot_are_kept_and_they_are_the_newest() -> None:
+def test_the_five_newest_ended_tasks_of_a_slot_are_kept() -> None:
     with Cluster(a_node(), a_crashing_service()) as cluster:
         cluster.run(600)
 
@@ -73,7 +73,7 @@ def test_five_ended_tasks_of_a_slot_are_kept_and_they_are_the_newest() -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("limit", [1, 3])
-def test_the_clusters_task_history_limit_is_kept_to(limit: int) -> None:
+def test_the_clusters_task_history_limit_is_enforced(limit: int) -> None:
     with Cluster(a_node(), a_crashing_service()) as cluster:
         cluster.run(600)
 
@@ -83,7 +83,7 @@ def test_the_clusters_task_history_limit_is_kept_to(limit: int) -> None:
         assert len(cluster.tasks()) == limit + 1
 
 
-def test_a_new_limit_is_applied_in_steps() -> None:
+def test_planning_for_a_new_history_limit_yields_between_slots() -> None:
     service = a_service()
     store = make_store(service, *(a_task(service, slot) for slot in (1, 2, 3)))
 
@@ -92,7 +92,7 @@ def test_a_new_limit_is_applied_in_steps() -> None:
     assert list(steps) == [None] * 3
 
 
-def test_a_negative_limit_keeps_everything() -> None:
+def test_a_negative_history_limit_keeps_all_tasks() -> None:
     with Cluster(a_node(), a_crashing_service()) as cluster:
         set_history(cluster, -1)
         cluster.run(600)
@@ -124,7 +124,7 @@ def test_a_task_to_be_removed_stays_until_it_has_stopped() -> None:
         assert cluster.tasks() == []
 
 
-def test_orphans_of_a_removed_service_are_forgotten() -> None:
+def test_orphaned_tasks_of_a_removed_service_are_deleted() -> None:
     service = a_service("gone")
     tasks = [
         a_task(service, 1, pb.TASK_STATE_ORPHANED),
@@ -137,7 +137,7 @@ def test_orphans_of_a_removed_service_are_forgotten() -> None:
         assert len(cluster.view.tasks) == 0
 
 
-def test_a_task_of_a_removed_service_on_a_removed_node_is_forgotten() -> None:
+def test_a_task_of_a_removed_service_on_a_removed_node_is_deleted() -> None:
     task = a_task(a_service("gone"), node_id="gone")
     with Cluster(task) as cluster:
         cluster.run(1)
@@ -145,7 +145,7 @@ def test_a_task_of_a_removed_service_on_a_removed_node_is_forgotten() -> None:
         assert len(cluster.view.tasks) == 0
 
 
-def test_history_of_an_ended_update_shrinks_to_what_is_kept() -> None:
+def test_task_history_shrinks_to_the_limit_when_an_update_ends() -> None:
     service = a_service("web", replicas=3)
     with Cluster(a_node(), service) as cluster:
         set_history(cluster, 0)
@@ -221,11 +221,11 @@ def keeping(limit):
         (keeping(5), keeping(5), []),
     ],
 )
-def test_the_reaper_wakes_when_less_may_be_kept_or_a_node_is_lost_or_back(old, new, keys):
+def test_the_reaper_wakes_when_retention_shrinks_or_a_node_goes_down_or_returns(old, new, keys):
     assert keys_after_change(Reaper(), old, new) == keys
 
 
-def test_a_new_leader_looks_at_every_slot_and_at_lost_nodes_with_tasks():
+def test_a_new_leader_checks_every_slot_and_every_lost_node_with_tasks():
     store = with_nodes(*(a_task(WEB, node_id=node_id) for node_id in ("a", "down", "removed")))
 
     assert list(Reaper().all_keys(store.view)) == [SLOT, ("node", "down"), ("node", "removed")]
@@ -261,7 +261,7 @@ def test_tasks_are_abandoned_once_their_node_has_been_down_for_a_day(down_for, s
     assert (store.view.tasks.get(TASK.id).status.state, plan.requeue) == (state, requeue)
 
 
-def test_a_node_that_was_back_has_a_full_day_again():
+def test_a_node_that_reconnects_restarts_the_one_day_timeout_for_its_tasks():
     reaper = Reaper()
     planned(reaper, make_store(DOWN, TASK), ("node", "a"))
 
@@ -346,7 +346,7 @@ def test_a_task_is_not_abandoned_if_it_has_ended_or_its_node_is_back_since_the_p
         (FAILED, SHUTDOWN, [], ["delete"]),
     ],
 )
-def test_a_task_is_deleted_once_it_is_to_be_removed_and_no_node_runs_it(
+def test_a_task_marked_for_removal_is_deleted_once_no_node_runs_it(
     state, desired, of_service, of_removed_service
 ):
     for service_id, verbs in (
@@ -373,7 +373,7 @@ def test_a_task_is_deleted_once_it_is_to_be_removed_and_no_node_runs_it(
         ([WEB], FAILED, {"desired_state": RUNNING}),
     ],
 )
-def test_a_task_that_is_gone_assigned_or_wanted_since_the_plan_is_not_deleted(services, state, change):
+def test_a_task_is_not_deleted_if_it_was_removed_assigned_or_desired_since_the_plan(services, state, change):
     task = a_task(WEB, 1, state, REMOVE)
     store = make_store(*services, task)
     edits = planned(Reaper(), store, SLOT).edits
@@ -413,7 +413,9 @@ def test_the_newest_tasks_that_ended_are_kept_up_to_the_limit(clusters, ended, l
     ("service", "newest"),
     [(UPDATING, {}), (WEB, {"state": STARTING}), (WEB, {"state": FAILED}), (WEB, {"desired": SHUTDOWN})],
 )
-def test_at_least_one_ended_task_is_kept_until_another_runs_and_no_update_does(service, newest, limit, left):
+def test_at_least_one_ended_task_is_kept_until_another_runs_and_no_update_is_active(
+    service, newest, limit, left
+):
     assert history_left(service, [keeping(limit)], [FAILED] * 3, newest) == left
 
 

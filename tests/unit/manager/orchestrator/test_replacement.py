@@ -243,7 +243,9 @@ def test_parallelism_holds_when_a_failed_revision_is_deployed_again(order, monke
 
 
 @BOTH_ORDERS
-def test_an_update_that_no_node_can_take_ends_and_says_why(order: pb.UpdateOrder.ValueType) -> None:
+def test_an_update_that_cannot_be_placed_on_any_node_ends_with_the_reason(
+    order: pb.UpdateOrder.ValueType,
+) -> None:
     with settled(a_web(3, order=order)) as cluster:
         cluster.checks.append(at_least_serving(3))
         nowhere = pb.TaskSpec(placement=pb.Placement(constraints=["node.labels.disk==ssd"]))
@@ -258,7 +260,7 @@ def test_an_update_that_no_node_can_take_ends_and_says_why(order: pb.UpdateOrder
         assert len(cluster.wanted()) == 3
 
 
-def test_a_slot_that_had_no_room_before_does_not_hold_up_the_others() -> None:
+def test_a_slot_that_was_already_unplaceable_does_not_block_the_update_of_other_slots() -> None:
     service = a_web(4, parallelism=1)
     one_per_node(service)
     with settled(service, nodes=3) as cluster:
@@ -273,7 +275,9 @@ def test_a_slot_that_had_no_room_before_does_not_hold_up_the_others() -> None:
 @BOTH_ORDERS
 @pytest.mark.parametrize("lost_slot", [1, 2])
 @pytest.mark.parametrize("seconds_before", [0, 10])
-def test_a_slot_that_has_lost_its_node_does_not_hold_up_the_others(order, lost_slot, seconds_before) -> None:
+def test_a_slot_that_lost_its_node_does_not_block_the_update_of_other_slots(
+    order, lost_slot, seconds_before
+) -> None:
     service = a_web(2, parallelism=1, order=order)
     one_per_node(service)
     with settled(service, nodes=2) as cluster:

@@ -170,7 +170,7 @@ def test_a_new_revision_has_attempts_of_its_own() -> None:
         assert cluster.images() == ["image:2"]
 
 
-def test_a_task_that_fails_while_it_is_prepared_does_not_spin() -> None:
+def test_a_task_that_fails_during_preparation_does_not_restart_in_a_tight_loop() -> None:
     service = a_service("web")
     service.spec.task_template.container_spec.image = "missing"
     with Cluster(a_node(), service) as cluster:

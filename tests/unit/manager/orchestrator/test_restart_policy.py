@@ -30,7 +30,7 @@ def ended_at(seconds=0, state="failed", *, policy=None, interrupted=False, versi
         (5, 2, [5, 5, 5, 5, 5, 5]),
     ],
 )
-def test_the_delay_doubles_from_the_second_restart_up_to_the_longest(delay, longest, expected):
+def test_the_delay_doubles_from_the_second_restart_up_to_the_max_delay(delay, longest, expected):
     policy = pb.RestartPolicy(
         delay_ns=None if delay is None else delay * SECOND, max_delay_ns=longest * SECOND
     )
@@ -51,7 +51,7 @@ def test_the_delay_doubles_from_the_second_restart_up_to_the_longest(delay, long
         "no longest delay": (0, {}, 0),
     },
 )
-def test_restarts_in_a_row_are_counted_until_a_task_has_run_for_the_longest_delay(longest, fields, expected):
+def test_consecutive_restarts_are_counted_until_a_task_has_run_for_the_max_delay(longest, fields, expected):
     fourth = ended_at(policy={"max_delay_ns": longest * SECOND}, restarts=3, **fields)
 
     assert restart.restarts_after(fourth) == expected

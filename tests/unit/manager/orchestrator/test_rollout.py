@@ -114,7 +114,7 @@ def test_start_first_replaces_a_task_that_fails_while_an_older_one_has_an_hour_t
         assert len(cluster.running()) == 1
 
 
-def test_start_first_runs_no_third_task_when_the_new_one_has_to_leave_as_soon_as_it_runs() -> None:
+def test_start_first_runs_no_third_task_if_the_new_task_must_move_right_after_starting() -> None:
     with settled(a_web(1, order=pb.UPDATE_ORDER_START_FIRST)) as cluster:
         (old,) = cluster.running()
         cluster.set_node(cluster.view.nodes.get(old.node_id), availability=pb.NODE_AVAILABILITY_PAUSE)
@@ -177,7 +177,7 @@ def test_a_task_that_does_not_stop_is_not_waited_for_forever() -> None:
         assert cluster.wanted()[0].desired_state == pb.TASK_STATE_RUNNING
 
 
-def test_the_delay_passes_between_batches() -> None:
+def test_the_update_delay_is_applied_between_batches() -> None:
     with settled(a_web(4, delay_ns=20 * SECOND)) as cluster:
         cluster.update_service(image="image:2")
 
@@ -188,7 +188,7 @@ def test_the_delay_passes_between_batches() -> None:
         assert cluster.images().count("image:2") == 4
 
 
-def test_an_update_is_complete_only_after_the_monitor() -> None:
+def test_an_update_completes_only_after_the_monitor_period() -> None:
     with settled(a_web(2, monitor_ns=30 * SECOND)) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(25)
@@ -213,7 +213,7 @@ def test_a_failing_update_pauses_and_names_the_task(image: str) -> None:
 
 
 @pytest.mark.integration
-def test_a_paused_update_goes_no_further() -> None:
+def test_a_paused_update_replaces_no_more_tasks() -> None:
     with settled(a_web()) as cluster:
         cluster.update_service(image="crash")
         cluster.run(60, until=is_paused(cluster))
@@ -289,7 +289,9 @@ def test_a_new_leader_counts_failures_that_the_old_leader_had_not_seen() -> None
         ({"monitor_ns": 6 * SECOND}, pb.TASK_STATE_FAILED, pb.UPDATE_STATE_COMPLETED),
     ],
 )
-def test_after_the_monitor_time_only_a_crash_counts_and_only_by_default(config, end, expected) -> None:
+def test_after_the_monitor_period_only_a_crash_is_a_failure_and_only_with_default_settings(
+    config, end, expected
+) -> None:
     with settled(a_web(3, parallelism=1, delay_ns=30 * SECOND, **config)) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(20)
@@ -403,7 +405,7 @@ def test_a_task_that_fails_in_a_paused_rollback_restarts_with_the_restored_revis
         assert cluster.images() == ["image:1"] * 6
 
 
-def test_without_a_previous_revision_a_rollback_is_a_pause() -> None:
+def test_failure_action_rollback_pauses_the_update_if_there_is_no_previous_revision() -> None:
     with settled(a_web(failure_action=pb.FAILURE_ACTION_ROLLBACK)) as cluster:
         cluster.update_service(image="crash")
 
@@ -443,7 +445,7 @@ def test_an_update_pauses_if_its_rollback_needs_a_removed_secret() -> None:
         assert cluster.service().update_status.cannot_roll_back
 
 
-def test_a_new_update_takes_over_at_once() -> None:
+def test_a_new_update_immediately_supersedes_the_running_one() -> None:
     with settled(a_web()) as cluster:
         cluster.update_service(image="slow:2")
         cluster.run(3)
@@ -457,7 +459,7 @@ def test_a_new_update_takes_over_at_once() -> None:
         assert cluster.images() == ["image:3"] * 6
 
 
-def test_a_new_update_takes_over_from_one_that_can_never_be_placed() -> None:
+def test_a_new_update_supersedes_one_whose_tasks_cannot_be_placed() -> None:
     with settled(a_web(parallelism=1)) as cluster:
         impossible = pb.TaskSpec(placement=pb.Placement(constraints=["node.labels.no==where"]))
         cluster.update_service(task_template=impossible)
@@ -480,7 +482,7 @@ def test_a_new_update_takes_over_from_one_that_can_never_be_placed() -> None:
         assert cluster.images() == ["image:2"] * 6
 
 
-def test_going_back_to_an_earlier_revision_is_an_update_like_any() -> None:
+def test_returning_to_an_earlier_revision_is_an_ordinary_update() -> None:
     with settled(a_web()) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(60, until=is_completed(cluster))
@@ -532,7 +534,7 @@ def test_node_changes_during_an_update_create_no_duplicate_tasks(
         assert by_slot == dict.fromkeys(range(1, 7), 1)
 
 
-def test_slots_in_which_nothing_serves_are_replaced_at_once_and_first() -> None:
+def test_slots_without_a_serving_task_are_replaced_first_and_without_delay() -> None:
     with settled(a_web(4, image="missing", parallelism=1)) as cluster:
         assert cluster.running() == []
 
@@ -573,7 +575,7 @@ def test_start_first_keeps_the_old_task_when_the_new_one_is_abandoned() -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("order", [pb.UPDATE_ORDER_STOP_FIRST, pb.UPDATE_ORDER_START_FIRST])
-def test_leaders_that_change_all_the_time_finish_an_update_all_the_same(
+def test_an_update_completes_despite_constant_leader_changes(
     order: pb.UpdateOrder.ValueType,
 ) -> None:
     with settled(a_web(order=order)) as cluster:
@@ -589,7 +591,7 @@ def test_leaders_that_change_all_the_time_finish_an_update_all_the_same(
 
 
 @pytest.mark.parametrize("limit", [0, 1])
-def test_a_short_task_history_changes_nothing_for_an_update(limit: int) -> None:
+def test_a_small_task_history_limit_does_not_affect_an_update(limit: int) -> None:
     with settled(a_web()) as cluster:
 
         def shorten(tx: Any) -> None:
@@ -639,7 +641,7 @@ def test_a_clock_that_is_set_back_does_not_hold_up_an_update(config: Any) -> Non
         assert update_state(cluster) == pb.UPDATE_STATE_COMPLETED
 
 
-def test_a_rollback_to_privileges_that_are_not_allowed_any_more_is_a_pause() -> None:
+def test_a_rollback_to_privileges_that_are_no_longer_allowed_pauses_the_update() -> None:
     service = a_web(failure_action=pb.FAILURE_ACTION_ROLLBACK)
     service.spec.task_template.container_spec.privileges.privileged = True
     with settled(service) as cluster:

@@ -101,7 +101,7 @@ def test_a_slot_counts_against_the_parallelism_until_its_new_task_has_run(tasks,
 
 
 @pytest.mark.parametrize(("parallelism", "created"), [(1, []), (2, []), (5, [3, 4, 5]), (0, [3, 4, 5, 6, 7])])
-def test_as_many_slots_begin_as_the_parallelism_leaves(parallelism, created):
+def test_as_many_slots_start_updating_as_the_parallelism_allows(parallelism, created):
     changing = [gone(1), new(1, STARTING), gone(2), new(2, STARTING)]
 
     state = after_rollout_plan(
@@ -178,7 +178,7 @@ def test_without_a_delay_the_next_slot_begins_as_soon_as_a_task_has_taken_over()
 
 @pytest.mark.parametrize(("order", "created"), [({}, []), (START_FIRST, [1])])
 @pytest.mark.parametrize("node", ["a", "drained"])
-def test_a_budget_that_is_spent_lets_only_tasks_begin_that_start_first(node, order, created):
+def test_an_exhausted_disruption_budget_allows_only_start_first_replacements(node, order, created):
     service = web(2, update_config=order, disruption_budget={"max_unavailable": 1})
     task = old(node=node, spec={"container_spec": {"hostname": "web-{{.Task.Slot}}"}})
 
@@ -218,7 +218,7 @@ def test_an_update_completes_when_every_replaced_slot_has_been_monitored(tasks, 
     assert seconds_of(state.status.started_at) == -100
 
 
-def test_a_rollback_completes_as_a_rollback():
+def test_a_finished_rollback_gets_the_state_rollback_completed():
     status = after_rollout_plan(web(1, pb.UPDATE_STATE_ROLLBACK_STARTED), gone(), new()).status
 
     assert (status.state, seconds_of(status.completed_at)) == (pb.UPDATE_STATE_ROLLBACK_COMPLETED, 0)
@@ -291,7 +291,7 @@ LOST = {"node_lost_at": {"seconds": 1}}
         "moved by a drain": ([gone(node="drained", drain={"may_stop": True})], False),
     },
 )
-def test_lack_of_room_is_a_failure_only_if_the_update_has_caused_it(before, pauses):
+def test_lack_of_resources_is_a_failure_only_if_the_update_caused_it(before, pauses):
     state = after_rollout_plan(web(), *before, unplaced(new, created=-40))
 
     assert state.status.state == (PAUSED if pauses else UPDATING)
@@ -308,7 +308,7 @@ def test_lack_of_room_is_a_failure_only_if_the_update_has_caused_it(before, paus
         "an added one, all may fail": ([crashed(), new()], 1, False),
     },
 )
-def test_the_failure_ratio_is_of_the_slots_that_the_update_replaces(tasks, ratio, pauses):
+def test_the_failure_ratio_counts_only_the_slots_that_the_update_replaces(tasks, ratio, pauses):
     state = after_rollout_plan(web(4, update_config={"max_failure_ratio": ratio}), *tasks)
 
     assert (state.status.state == PAUSED) == pauses
@@ -357,7 +357,7 @@ def test_a_pause_names_the_newest_task_that_failed(tasks, message):
 
 @pytest.mark.parametrize("change", [deploy_again, remove_service])
 @pytest.mark.parametrize("action", [pb.FAILURE_ACTION_PAUSE, pb.FAILURE_ACTION_ROLLBACK])
-def test_a_failure_does_not_stop_an_update_that_has_begun_since(action, change):
+def test_a_failure_does_not_stop_a_newer_update(action, change):
     state = RolloutState(web(update_config={"failure_action": action}), gone(), crashed())
 
     assert state.plan_rollout().is_dropped_after(change)
@@ -422,7 +422,7 @@ def test_a_rollback_that_is_not_possible_pauses_and_says_why(previous, gate, obs
 
 
 @pytest.mark.parametrize(("level", "is_marked"), [(6, False), (7, True)])
-def test_a_refused_rollback_is_marked_only_if_all_managers_know_the_mark(level, is_marked):
+def test_a_refused_rollback_is_marked_only_if_all_managers_support_the_marker(level, is_marked):
     state = rolled_back(web(gate={"keeps_canaries": True}), feature_level=level)
 
     assert state.status.cannot_roll_back == is_marked

@@ -81,7 +81,7 @@ def test_a_slot_counts_against_the_parallelism_until_it_has_run_with_the_secret(
 
 
 @pytest.mark.parametrize(("parallelism", "created"), [(1, []), (5, [3, 4, 5]), (0, [3, 4, 5, 6, 7])])
-def test_as_many_slots_get_the_secret_as_the_parallelism_leaves(parallelism, created):
+def test_as_many_slots_get_the_new_secret_as_the_parallelism_allows(parallelism, created):
     tasks = [fresh(1, STARTING), fresh(2, STARTING), *map(stale, range(3, 8))]
 
     assert planned_rotation(rotating(parallelism=parallelism), *tasks).commit().created_slots == created
@@ -125,7 +125,7 @@ def test_the_rotation_is_over_when_all_tasks_run_with_the_secret(task, is_over):
     ("action", "created"),
     [(pb.FAILURE_ACTION_PAUSE, []), (pb.FAILURE_ACTION_ROLLBACK, []), (pb.FAILURE_ACTION_CONTINUE, [2])],
 )
-def test_a_task_that_fails_with_the_secret_pauses_the_update_unless_that_continues(action, created):
+def test_a_task_failing_with_the_new_secret_pauses_the_update_unless_the_action_is_continue(action, created):
     state = planned_rotation(
         rotating(failure_action=action), fresh(1, FAILED, err="denied"), stale(2)
     ).commit()

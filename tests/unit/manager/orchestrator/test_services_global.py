@@ -63,7 +63,7 @@ def test_only_nodes_that_meet_the_constraints_run_a_task() -> None:
         assert on_nodes(cluster) == {nodes[1].id}
 
 
-def test_a_drained_or_lost_node_runs_none_until_it_is_back() -> None:
+def test_a_drained_or_lost_node_runs_no_global_task_until_it_returns() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_global_service()) as cluster:
         cluster.run(1)
@@ -100,7 +100,7 @@ def test_on_a_paused_node_tasks_stay_but_are_not_started_again() -> None:
         assert len(cluster.running("agent")) == 1
 
 
-def test_tasks_of_a_removed_node_are_forgotten() -> None:
+def test_tasks_of_a_removed_node_are_deleted() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_global_service()) as cluster:
         cluster.run(1)
@@ -140,7 +140,7 @@ def test_an_update_goes_from_node_to_node() -> None:
         assert cluster.images("agent") == ["image:2"] * 4
 
 
-def test_a_node_that_cannot_take_the_task_says_so() -> None:
+def test_a_global_task_reports_why_its_node_cannot_run_it() -> None:
     small = a_node("a", memory=1)
     template = pb.TaskSpec()
     template.resources.reservations.memory_bytes = 100
@@ -196,7 +196,7 @@ def test_node_changes_during_an_update_create_no_duplicate_tasks() -> None:
         assert sorted(updated) == sorted(node.id for node in nodes)
 
 
-def test_a_node_that_had_no_room_before_does_not_keep_the_others_from_being_updated() -> None:
+def test_a_node_that_already_lacked_resources_does_not_block_the_update_of_other_nodes() -> None:
     service = a_global_service()
     service.spec.task_template.resources.reservations.memory_bytes = 2 * GIB
     with Cluster(a_node("small", memory=GIB), a_node("a"), a_node("b"), service) as cluster:

@@ -103,7 +103,7 @@ def test_a_task_change_wakes_its_controller_only_if_plans_depend_on_it(change, k
         (None, PENDING, False),
     ],
 )
-def test_a_task_of_any_mode_that_leaves_a_volume_wakes_those_that_wait_for_it(old, new, wakes):
+def test_a_task_of_any_mode_that_frees_a_volume_wakes_the_tasks_waiting_for_it(old, new, wakes):
     tasks = [state and a_task(WEB, 1, state, node_id="a", spec=WITH_VOLUME) for state in (old, new)]
 
     assert keys_after_change(GLOBAL, *tasks) == ([("volume", "data")] if wakes else [])
@@ -135,7 +135,7 @@ def test_a_node_change_wakes_controllers_only_if_placement_depends_on_it(change,
     )
 
 
-def test_of_other_objects_only_services_wake_controllers():
+def test_among_other_object_types_only_services_wake_the_controllers():
     assert keys_after_change(REPLICATED, None, WEB) == ["web"]
     assert keys_after_change(REPLICATED, None, a_network()) == []
 

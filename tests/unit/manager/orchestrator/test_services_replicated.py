@@ -34,7 +34,7 @@ def test_a_new_service_gets_one_running_task_per_replica() -> None:
         assert len(cluster.tasks()) == 4
 
 
-def test_a_task_carries_what_it_needs_of_its_service() -> None:
+def test_a_task_carries_the_service_fields_that_it_needs() -> None:
     service = a_service("web", labels={"tier": "front"})
     service.spec.endpoint_spec.ports.add(target_port=80)
     with Cluster(a_node(), service) as cluster:
@@ -68,7 +68,7 @@ def test_scaling_up_fills_the_lowest_free_slots() -> None:
         assert cluster.service().update_status.state == pb.UPDATE_STATE_NONE
 
 
-def test_scaling_down_gives_up_the_highest_slots_and_forgets_them() -> None:
+def test_scaling_down_removes_the_highest_slots_and_deletes_their_tasks() -> None:
     with Cluster(a_node(), a_service("web", replicas=5)) as cluster:
         cluster.run(1)
 
@@ -166,7 +166,7 @@ def test_scaling_down_and_up_again_waits_for_the_slots_old_task_to_stop() -> Non
 
 
 @pytest.mark.parametrize(("directory", "running"), [("", 2), ("/srv/data", 1)])
-def test_a_new_replica_does_not_wait_an_hour_for_one_that_was_scaled_away_unless_both_write_to_one_place(
+def test_a_new_replica_waits_for_a_slowly_stopping_removed_one_only_if_they_share_data(
     monkeypatch: pytest.MonkeyPatch, directory: str, running: int
 ) -> None:
     monkeypatch.setitem(BEHAVIOURS, "draining", Behaviour(stop_seconds=3000))
@@ -185,7 +185,7 @@ def test_a_new_replica_does_not_wait_an_hour_for_one_that_was_scaled_away_unless
         assert len(cluster.running()) == running
 
 
-def test_scaling_to_nothing_and_back_works() -> None:
+def test_a_service_scales_to_zero_and_back() -> None:
     with Cluster(a_node(), a_service("web", replicas=3)) as cluster:
         cluster.run(1)
 
@@ -198,7 +198,7 @@ def test_scaling_to_nothing_and_back_works() -> None:
         assert len(cluster.running()) == 3
 
 
-def test_tasks_of_a_removed_service_are_stopped_and_forgotten() -> None:
+def test_tasks_of_a_removed_service_are_stopped_and_deleted() -> None:
     with Cluster(a_node(), a_service("web", replicas=3)) as cluster:
         cluster.run(1)
 
@@ -210,7 +210,7 @@ def test_tasks_of_a_removed_service_are_stopped_and_forgotten() -> None:
         assert len(cluster.view.tasks) == 0
 
 
-def test_a_service_removed_while_nobody_led_is_cleaned_up_by_the_next_leader() -> None:
+def test_a_service_removed_while_there_was_no_leader_is_cleaned_up_by_the_next_leader() -> None:
     with Cluster(a_node(), a_service("web", replicas=3)) as cluster:
         cluster.run(1)
 
@@ -232,7 +232,7 @@ def test_a_service_removed_before_its_tasks_were_placed_leaves_nothing() -> None
         assert len(cluster.view.tasks) == 0
 
 
-def test_a_new_leader_has_nothing_to_do_in_a_settled_cluster() -> None:
+def test_a_new_leader_changes_nothing_in_a_converged_cluster() -> None:
     with Cluster(a_node(), a_service("web", replicas=3)) as cluster:
         cluster.run(20)
         commits = cluster.commits
@@ -244,7 +244,7 @@ def test_a_new_leader_has_nothing_to_do_in_a_settled_cluster() -> None:
 
 
 @pytest.mark.integration
-def test_work_that_was_left_halfway_is_finished_by_the_next_leader() -> None:
+def test_the_next_leader_finishes_an_interrupted_reconciliation() -> None:
     with Cluster(a_node(), a_service("web", replicas=1)) as cluster:
         cluster.run(0.1)
         cluster.update_service(replicas=50)
@@ -294,7 +294,7 @@ ENDED = {"state": FAILED, "desired": SHUTDOWN}
         (1, {1: [A | {"state": FAILED}]}, ["create web.1", "shutdown web.1"]),
     ],
 )
-def test_missing_replicas_take_the_lowest_slots_that_are_neither_in_use_nor_given_up(
+def test_missing_replicas_take_the_lowest_slots_that_are_neither_in_use_nor_being_removed(
     replicas, slots, effects
 ):
     assert scaled(a_service("web", replicas), slots) == effects
@@ -323,7 +323,7 @@ def test_scaling_down_removes_an_idle_slot_or_else_the_highest_on_the_fullest_no
     ("replicas", "effects"),
     [(1, ["remove web.2", "remove web.3"]), (2, ["remove web.3"]), (3, []), (4, ["create web.4"])],
 )
-def test_replicas_with_an_identity_go_from_the_highest_down(replicas, effects):
+def test_replicas_with_an_identity_are_removed_from_the_highest_slot_down(replicas, effects):
     service = a_service("web", replicas, task_template={"container_spec": {"hostname": "web-{{.Task.Slot}}"}})
 
     assert scaled(service, {3: [B], 2: [A], 1: [A | {"state": STARTING}]}) == effects

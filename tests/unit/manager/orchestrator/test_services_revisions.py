@@ -41,7 +41,7 @@ def test_an_update_of_the_update_config_alone_replaces_nothing() -> None:
         assert update_state(cluster) == pb.UPDATE_STATE_NONE
 
 
-def test_forcing_an_update_replaces_all() -> None:
+def test_a_forced_update_replaces_all_tasks() -> None:
     with settled(a_web(3)) as cluster:
         before = {t.id for t in cluster.running()}
 
@@ -77,7 +77,7 @@ def test_a_constraint_that_a_node_does_not_meet_moves_its_tasks_in_turn() -> Non
         assert {t.node_id for t in cluster.running()} == {nodes[0].id}
 
 
-def test_a_node_that_no_longer_meets_a_constraint_of_an_update_loses_the_tasks_from_before() -> None:
+def test_a_node_that_stops_meeting_an_updated_constraint_loses_its_older_tasks() -> None:
     nodes = [a_node("a", labels={"disk": "fast"}), a_node("b", labels={"disk": "fast"})]
     with Cluster(*nodes, a_service("web", replicas=2)) as cluster:
         cluster.run(10)
@@ -115,7 +115,7 @@ def placed(service: pb.Service, placement: pb.Placement) -> pb.Service:
     return changed
 
 
-def test_another_published_port_replaces_no_task_another_target_port_does() -> None:
+def test_a_changed_published_port_replaces_no_task_but_a_changed_target_port_does() -> None:
     with settled(a_web(1)) as cluster:
         port = pb.PortConfig(target_port=80, published_port=8080)
         cluster.update_service(endpoint_spec=pb.EndpointSpec(ports=[port]))
@@ -145,7 +145,7 @@ def test_another_published_port_replaces_no_task_another_target_port_does() -> N
         (pb.PUBLISH_MODE_HOST, {"host_ip": "192.0.2.1"}, True),
     ],
 )
-def test_the_address_of_a_port_replaces_tasks_where_their_engine_publishes_it(
+def test_changing_a_ports_address_replaces_the_tasks_whose_engine_publishes_it(
     mode: pb.PublishMode.ValueType, asks: dict[str, Any], is_replaced: bool
 ) -> None:
     with settled(a_web(1)) as cluster:
@@ -167,7 +167,7 @@ def test_the_address_of_a_port_replaces_tasks_where_their_engine_publishes_it(
         assert ({task.id for task in cluster.running()} != before) == is_replaced
 
 
-def test_credentials_for_pulling_are_no_reason_to_replace_a_task() -> None:
+def test_changed_registry_credentials_do_not_replace_a_task() -> None:
     with settled(a_web(1)) as cluster:
         before = {t.id for t in cluster.running()}
 

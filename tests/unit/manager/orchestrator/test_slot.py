@@ -121,7 +121,9 @@ def test_a_predecessor_is_awaited_for_its_grace_period_and_a_minute(settings, ta
         "scaled away, other node": ([DIRECTORY], {"desired": "remove"}, "b", "run new"),
     },
 )
-def test_an_overdue_predecessor_is_awaited_only_for_its_place_or_its_data(settings, old, node, expected):
+def test_an_overdue_predecessor_is_awaited_only_if_its_resources_or_data_are_needed(
+    settings, old, node, expected
+):
     assert SlotState(settings, [stopping(since=-70, **old), prepared(on=node)]).plan_slots() == expected
 
 
@@ -165,7 +167,9 @@ def test_a_task_whose_volume_was_claimed_on_another_node_does_not_wait_for_the_l
         "other removed service": ([DIRECTORY], leftover("wiki"), prepared(on="b"), "wait 60s"),
     },
 )
-def test_a_second_successor_awaits_a_stopping_task_only_for_its_place_or_data(settings, old, new, expected):
+def test_a_second_successor_awaits_a_stopping_task_only_for_its_resources_or_data(
+    settings, old, new, expected
+):
     assert SlotState(settings, [old, failed_task(**RAN), new]).plan_slots() == expected
 
 
@@ -177,7 +181,7 @@ def test_a_second_successor_awaits_a_stopping_task_only_for_its_place_or_data(se
         "two are stopping": [stopping("first"), stopping(), failed_task(**RAN)],
     },
 )
-def test_a_slot_runs_no_more_tasks_at_once_than_it_has_before(earlier):
+def test_the_number_of_concurrent_tasks_in_a_slot_does_not_grow(earlier):
     assert SlotState([], [*earlier, prepared()]).plan_slots() == "wait 60s"
 
 
@@ -294,7 +298,7 @@ def test_a_failed_tasks_successor_inherits_its_predecessor_while_that_still_serv
         "budget": ([NONE_UNAVAILABLE], task("old"), ""),
     },
 )
-def test_a_task_is_retired_only_if_it_is_still_wanted_and_its_budget_allows_it(settings, old, expected):
+def test_a_task_is_retired_only_if_it_is_still_desired_and_its_budget_allows_it(settings, old, expected):
     state = SlotState(settings, [old])
 
     assert state.changes_by(retire(state.context, task("old"))) == expected
@@ -345,7 +349,9 @@ def test_a_task_on_a_node_that_is_down_names_the_nodes_reason():
     },
 )
 @pytest.mark.parametrize("times", [1, 2])
-def test_a_task_gets_one_successor_however_often_that_is_planned(settings, tasks, options, expected, times):
+def test_a_task_gets_one_successor_even_if_the_replacement_is_planned_repeatedly(
+    settings, tasks, options, expected, times
+):
     state = SlotState(settings, tasks)
 
     assert state.changes_by(*[replace(state.context, state["old"], **options)] * times) == expected

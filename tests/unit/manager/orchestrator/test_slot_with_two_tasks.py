@@ -63,7 +63,7 @@ def successor(state="ready", slot=1, **fields):
         "long monitor, 10s": ([UPDATING, monitor(60)], 10, "stop old"),
     },
 )
-def test_both_tasks_run_for_the_monitor_time_but_for_two_to_ten_seconds(settings, seconds, expected):
+def test_two_tasks_overlap_for_the_monitor_time_clamped_to_two_to_ten_seconds(settings, seconds, expected):
     assert SlotState(settings, [outdated("old"), running_for(seconds)]).plan_slots() == expected
 
 
@@ -84,7 +84,7 @@ def test_both_tasks_run_for_the_monitor_time_but_for_two_to_ten_seconds(settings
         "prepared, budget": ([NONE_UNAVAILABLE], successor(), ""),
     },
 )
-def test_the_old_task_serves_until_the_new_one_needs_its_place(settings, new, expected):
+def test_the_old_task_serves_until_the_new_task_needs_its_resources(settings, new, expected):
     assert SlotState(settings, [outdated("old1", updated_at=at(0)), new]).plan_slots() == expected
 
 

@@ -86,7 +86,7 @@ def test_its_node_and_constraints_decide_whether_a_task_can_stay(node_id, fit, f
     assert found == [fit, fit, fit_against_constraints]
 
 
-def test_a_task_has_not_ended_by_itself_if_it_was_stopped_orphaned_or_interrupted():
+def test_a_stopped_orphaned_or_interrupted_task_does_not_count_as_self_terminated():
     states = (RUNNING, COMPLETE, SHUTDOWN, FAILED, REJECTED, ORPHANED)
 
     assert [s for s in states if ended_by_itself(a_task(WEB, 1, s))] == [COMPLETE, FAILED, REJECTED]
@@ -244,7 +244,7 @@ def test_a_task_that_no_node_has_taken_ends_as_soon_as_it_is_stopped(state):
         (RUNNING, "removed", False),
     ],
 )
-def test_a_task_that_is_stopped_on_a_node_against_its_constraints_says_so(state, node_id, says_so):
+def test_a_task_stopped_for_violating_its_constraints_records_the_reason(state, node_id, says_so):
     task = stopped(a_task(WEB, 1, state, node_id=node_id, spec=constrained("node.id==a")))
 
     assert (task.status.state, task.desired_state) == (state, SHUTDOWN)
@@ -293,7 +293,7 @@ def test_a_slot_is_free_unless_a_task_is_wanted_in_it_or_is_being_created():
         ({"job_status": {"job_iteration": {"index": 1}}}, False),
     ],
 )
-def test_a_plan_holds_until_the_spec_gate_or_status_of_its_service_changes(change, holds):
+def test_a_plan_is_valid_until_the_spec_gate_or_status_of_its_service_changes(change, holds):
     store = make_store(WEB)
     concurrent_write(store, WEB, change)
 

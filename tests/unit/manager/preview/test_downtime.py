@@ -61,7 +61,7 @@ def test_an_update_that_interrupts_no_route_does_not_warn():
     assert not warnings_of(a_service(replicas=1))
 
 
-def test_a_port_on_the_host_is_interrupted_in_either_order():
+def test_a_host_port_is_reported_as_interrupted_in_either_update_order():
     port = {"published_port": 8080, "target_port": 80, "publish_mode": pb.PUBLISH_MODE_HOST}
 
     (warning,) = warnings_of(

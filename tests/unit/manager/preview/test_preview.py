@@ -114,9 +114,7 @@ def test_a_drain_names_a_folder_that_an_earlier_release_has_copied_for_the_task(
     [(["data"], FEATURE_LEVEL, False), ([], FEATURE_LEVEL, True), (["data"], 6, True)],
 )
 @pytest.mark.parametrize("target", ["/data", "/"])
-def test_a_project_s_files_may_take_the_place_of_a_volume_that_is_known_to_be_empty(
-    empty, level, is_lost, target
-):
+def test_project_files_may_replace_a_volume_that_is_known_to_be_empty(empty, level, is_lost, target):
     objects, config = objects_of(with_mounts("web", VOLUME), names=["data"], empty=empty), a_config()
     objects[0].description.feature_level = level
     spec = with_mounts("web").spec
@@ -150,7 +148,7 @@ def test_dropping_the_constraint_that_keeps_a_service_at_its_bind_mount_warns():
     assert "nothing holds service db to its path /srv/db" in warning
 
 
-def test_the_trial_copies_only_the_tasks_that_can_decide_where_the_changed_ones_go():
+def test_the_trial_copies_only_the_tasks_that_affect_the_placement_of_changed_tasks():
     db, web = with_mounts("db", VOLUME), a_service("web", 100)
     others = [a_task(web, slot, node_id="two") for slot in range(1, 101)]
     view = make_store(a_cluster(), *objects_of(db, names=["data"]), web, *others).view
@@ -208,7 +206,7 @@ def test_a_rollback_that_only_undoes_a_scaling_suggests_rollback_to_a_revision()
     assert "only undoes the scaling, from 4 to 2" in notice and "rollback --to N web" in notice
 
 
-def test_a_rollback_that_undoes_a_rollback_says_so():
+def test_the_preview_notes_that_a_rollback_undoes_an_earlier_rollback():
     web = a_service("web")
     web.previous_spec.CopyFrom(web.spec)
     web.previous_spec.task_template.container_spec.image = "broken"

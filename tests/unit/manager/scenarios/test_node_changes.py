@@ -56,7 +56,7 @@ def test_tasks_of_a_node_that_is_down_are_replaced_at_once() -> None:
         assert [t.slot for t in cluster.running()] == [1, 2, 3, 4]
 
 
-def test_a_node_that_comes_back_late_stops_what_was_replaced() -> None:
+def test_a_node_that_returns_late_stops_its_replaced_tasks() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_service("web", replicas=4)) as cluster:
         cluster.run(1)
@@ -73,7 +73,7 @@ def test_a_node_that_comes_back_late_stops_what_was_replaced() -> None:
 
 
 @pytest.mark.parametrize(("directory", "running"), [("", 1), ("/srv/data", 0)])
-def test_a_failed_task_is_replaced_beside_one_that_has_an_hour_to_stop_unless_both_write_to_one_place(
+def test_a_failed_tasks_successor_waits_for_a_slowly_stopping_task_only_if_they_share_data(
     monkeypatch: pytest.MonkeyPatch, directory: str, running: int
 ) -> None:
     monkeypatch.setitem(BEHAVIOURS, "draining", Behaviour(stop_seconds=3000))
@@ -161,7 +161,7 @@ async def test_a_node_that_returns_while_its_tasks_are_abandoned_keeps_them() ->
     assert [each.status.state for each in store.view.tasks] == [pb.TASK_STATE_RUNNING]
 
 
-def test_a_node_removed_while_nobody_led_is_noticed_by_the_next_leader() -> None:
+def test_a_node_removed_while_there_was_no_leader_is_noticed_by_the_next_leader() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_service("web", replicas=4)) as cluster:
         cluster.run(1)
@@ -228,7 +228,7 @@ def test_a_prepared_successor_whose_node_goes_down_is_prepared_elsewhere() -> No
         assert len(cluster.running()) == 1
 
 
-def test_tasks_wait_for_a_node_and_say_so() -> None:
+def test_tasks_without_an_available_node_wait_and_report_the_reason() -> None:
     with Cluster(a_service("web", replicas=2)) as cluster:
         cluster.run(1)
         assert {t.status.err for t in cluster.tasks()} == {"no suitable node"}
@@ -283,7 +283,7 @@ def test_a_slot_keeps_serving_when_the_nodes_of_a_task_and_its_successor_are_bot
         assert last.node_id not in ("", first.node_id, second.node_id)
 
 
-def test_a_drained_node_gets_empty_when_no_other_can_run_what_was_there() -> None:
+def test_a_drained_node_is_emptied_even_if_no_other_node_can_run_its_tasks() -> None:
     node = a_node("a")
     with Cluster(node, starts_first()) as cluster:
         cluster.run(10)
@@ -295,7 +295,7 @@ def test_a_drained_node_gets_empty_when_no_other_can_run_what_was_there() -> Non
         assert "not available for new tasks" in cluster.wanted()[0].status.err
 
 
-def test_a_drained_node_gets_empty_when_the_successor_does_not_come_to_run() -> None:
+def test_a_drained_node_is_emptied_even_if_the_successor_never_starts() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, starts_first()) as cluster:
         cluster.run(10)

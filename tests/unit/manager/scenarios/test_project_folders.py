@@ -53,7 +53,7 @@ def report(cluster, *hostnames, is_written):
 
 
 @pytest.mark.parametrize("away", [DRAIN, {"state": pb.NODE_STATE_DOWN}])
-def test_services_that_never_wrote_fail_over_together(cluster, away):
+def test_services_that_never_wrote_to_their_folder_fail_over_together(cluster, away):
     start(cluster, a_sharer(), a_sharer("nginx", read_only=True))
     (home,) = places(cluster, "web")
     assert places(cluster, "nginx") == [home]
@@ -68,7 +68,7 @@ def test_services_that_never_wrote_fail_over_together(cluster, away):
 
 
 @pytest.mark.parametrize("pin", [True, None])
-def test_service_that_wrote_waits_for_its_node(cluster, pin):
+def test_a_service_that_wrote_to_its_folder_waits_for_its_node(cluster, pin):
     start(cluster, a_sharer(pin=pin))
     (home,) = places(cluster, "web")
     report(cluster, home, is_written=True)

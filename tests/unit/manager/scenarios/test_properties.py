@@ -173,7 +173,7 @@ class ParallelismWatch:
     happenings=st.lists(events, max_size=14),
     seed=st.integers(0, 1000),
 )
-def test_whatever_happens_slots_come_to_be_as_many_as_replicas_and_updates_end(
+def test_slots_converge_to_the_replica_count_and_updates_end_in_any_history(
     replicas: int,
     config: pb.UpdateConfig,
     policy: pb.RestartPolicy,
@@ -351,7 +351,7 @@ class WorkWatch:
     happenings=st.lists(job_events, max_size=14),
     seed=st.integers(0, 1000),
 )
-def test_whatever_happens_a_job_completes_exactly_once_in_every_slot(
+def test_a_job_completes_exactly_once_in_every_slot_in_any_history(
     completions: int,
     concurrent: int,
     policy: pb.RestartPolicy,

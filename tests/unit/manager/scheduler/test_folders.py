@@ -63,7 +63,9 @@ def test_a_single_replica_needs_the_node_with_its_slots_data_or_the_only_data(
         (using(volume("app")), {}, [ended(using(configs=[OWN_DIRECTORY]), "n3")], "n3"),
     ],
 )
-def test_a_task_prefers_the_data_then_its_slots_node_then_the_other_users(service, fields, objects, expected):
+def test_a_task_prefers_the_node_with_data_then_its_slots_node_then_other_folder_users(
+    service, fields, objects, expected
+):
     task = a_waiting_task(service, **fields)
     view = cluster_store(
         host("n1"), host("n2"), host("n3"), service, running(OTHER, "n2"), *objects, task
@@ -103,7 +105,7 @@ def test_only_a_single_replica_that_writes_to_a_folder_takes_over_its_data(servi
 
 @in_both_orders
 @pytest.mark.parametrize("has_data_here", [True, False])
-def test_nothing_is_taken_over_unless_the_predecessor_and_the_data_are_both_on_the_node(
+def test_data_is_taken_over_only_if_the_predecessor_and_the_data_are_both_on_the_node(
     here, there, has_data_here
 ):
     data_on, old_on = (here, there) if has_data_here else (there, here)
@@ -125,7 +127,7 @@ def test_nothing_is_taken_over_unless_the_predecessor_and_the_data_are_both_on_t
         (using(), [SAVED_FILE], False),
     ],
 )
-def test_a_new_volume_takes_over_the_files_that_the_old_task_had_for_itself(old, mounts, expected):
+def test_a_new_volume_takes_over_the_old_tasks_private_files(old, mounts, expected):
     task = a_waiting_task(using(*mounts))
 
     assert takes_over_data(cluster_store().view, task, running(old, "n1"), "n1") is expected

@@ -40,7 +40,7 @@ def lopsided(replicas: int = 6, **spec: Any) -> Cluster:
     return cluster
 
 
-def test_tasks_are_moved_until_no_move_helps() -> None:
+def test_tasks_are_moved_until_no_move_improves_the_balance() -> None:
     with lopsided() as cluster:
         send_request(cluster)
         cluster.run(120)
@@ -92,7 +92,7 @@ def test_a_moved_task_that_fails_is_replaced_while_the_one_before_has_an_hour_to
         assert len(cluster.running()) == 2
 
 
-def test_a_difference_of_one_is_left_alone() -> None:
+def test_a_difference_of_one_task_between_nodes_causes_no_move() -> None:
     with lopsided(replicas=1) as cluster:
         (task,) = cluster.running()
         send_request(cluster)
@@ -110,7 +110,7 @@ def test_tasks_stay_where_their_constraints_keep_them() -> None:
         assert per_node(cluster) == [0, 0, 6]
 
 
-def test_a_constraint_that_came_after_the_tasks_does_not_keep_them_moving_for_ever() -> None:
+def test_a_constraint_added_after_placement_does_not_cause_endless_moves() -> None:
     with lopsided() as cluster:
         elsewhere = pb.TaskSpec(placement=pb.Placement(constraints=["node.hostname!=b"]))
         cluster.update_service(task_template=elsewhere)
@@ -121,7 +121,7 @@ def test_a_constraint_that_came_after_the_tasks_does_not_keep_them_moving_for_ev
         assert not cluster.service().HasField("rebalance_asked")
 
 
-def test_preferences_are_evened_out_first() -> None:
+def test_placement_preferences_are_balanced_first() -> None:
     template = pb.TaskSpec()
     template.placement.preferences.add().spread.spread_descriptor = "node.labels.zone"
     with lopsided(replicas=8, task_template=template) as cluster:
@@ -141,7 +141,7 @@ def test_nothing_is_moved_during_an_update() -> None:
         assert not any(task.moves_from for task in cluster.tasks())
 
 
-def test_a_task_that_does_not_come_to_run_elsewhere_stays_where_it_is() -> None:
+def test_a_task_stays_on_its_node_if_its_successor_fails_to_start_elsewhere() -> None:
     with lopsided(replicas=2) as cluster:
         before = {task.id for task in cluster.running()}
         cluster.unreachable = {node.id for node in cluster.view.nodes if node.description.hostname != "a"}
@@ -231,7 +231,7 @@ def test_automatic_rebalancing_moves_no_service_with_a_single_replica() -> None:
         assert loads(cluster) == [0, 0, 4]
 
 
-def test_replicas_stay_apart_although_their_node_is_full_of_other_tasks() -> None:
+def test_replicas_stay_on_separate_nodes_even_if_one_is_crowded_with_other_tasks() -> None:
     with crowded(*small(4), a_service("web", 2), nodes="b") as cluster:
         send_request(cluster)
         cluster.run(60)
@@ -240,7 +240,7 @@ def test_replicas_stay_apart_although_their_node_is_full_of_other_tasks() -> Non
         assert "would spread its replicas less evenly" in cluster.service().rebalance_result.reason
 
 
-def test_two_moves_do_not_count_on_the_same_room() -> None:
+def test_two_moves_do_not_rely_on_the_same_free_resources() -> None:
     template = pb.TaskSpec()
     template.resources.reservations.memory_bytes = GIB
     with crowded(*small(6, task_template=template), nodes="") as cluster:
@@ -275,7 +275,9 @@ def with_mount(**mount: Any) -> dict[str, Any]:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_single_replica_that_is_bound_to_its_node_stays_and_says_why(spec: Any, reason: str) -> None:
+def test_a_single_replica_bound_to_its_node_is_not_moved_and_the_reason_is_reported(
+    spec: Any, reason: str
+) -> None:
     service = a_service("web", 1)
     service.spec.MergeFrom(pb.ServiceSpec(**spec))
     with crowded(*small(2), service) as cluster:
@@ -289,7 +291,7 @@ def test_a_single_replica_that_is_bound_to_its_node_stays_and_says_why(spec: Any
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", range(4))
-def test_any_mix_of_services_comes_to_rest_and_no_replica_moves_twice(seed: int) -> None:
+def test_rebalancing_converges_for_any_mix_of_services_and_moves_no_replica_twice(seed: int) -> None:
     rng = random.Random(seed)
     services = [a_service(f"s{number}", rng.choice([1, 1, 1, 2, 3, 5])) for number in range(8)]
     for service in services:

@@ -51,12 +51,12 @@ BY_ZONE = {"placement": {"preferences": [{"spread": {"spread_descriptor": "node.
         pytest.param("a" * 300, ["move web.300 to b"], id="hundreds"),
     ],
 )
-def test_the_last_replica_of_a_node_moves_to_one_that_has_at_least_two_fewer(hosts, acts):
+def test_a_nodes_last_replica_moves_to_a_node_with_at_least_two_fewer_replicas(hosts, acts):
     assert automatic_moves(hosts, *nodes("ab")) == acts
 
 
 @pytest.mark.parametrize(("busy", "act"), [("ac", "move web.2 to d"), ("bd", "move web.4 to c")])
-def test_other_tasks_decide_between_nodes_with_as_many_replicas(busy, act):
+def test_the_count_of_other_tasks_breaks_ties_between_nodes_with_equal_replicas(busy, act):
     state = [*nodes("abcd"), *spread_over("web", "aabb"), *others(busy)]
 
     assert RebalanceState(*state).acts() == [act]
@@ -99,7 +99,7 @@ def test_a_node_that_the_scheduler_would_avoid_is_passed_over(target, reason, ho
     ("failures", "act"),
     [(4, "move web.2 to b"), *((n, "end: web stays on a: it keeps failing on b") for n in (5, 6))],
 )
-def test_a_node_is_avoided_from_five_recent_failures_on(failures, act):
+def test_a_node_with_five_or_more_recent_failures_is_avoided(failures, act):
     web = spread_over("web", "aa")
     failed = [a_task(web[0], node_id="b", **HAS_FAILED) for _ in range(failures)]
 
@@ -152,7 +152,7 @@ def test_services_with_several_replicas_move_first_and_names_break_ties():
     assert RebalanceState(*state, *spread_over("web", "ab")).acts() == ["move web.1 to c"]
 
 
-def test_a_service_that_is_being_moved_lets_another_even_out_the_nodes():
+def test_a_service_being_moved_does_not_stop_another_service_from_being_rebalanced():
     api = spread_over("api", "ab")
     state = [*nodes("abcd"), *api, move_successor(api[0], 2, "c", **IS_PREPARING), *spread_over("web", "ab")]
 

@@ -44,7 +44,7 @@ NOT_MOVED = "fail: web.2 could not be moved to"
         (601, HAS_FAILED, ["move web.2 to b"]),
     ],
 )
-def test_a_request_fails_if_a_successor_of_it_ends_or_does_not_run_within_two_minutes(age, fields, acts):
+def test_a_rebalance_request_fails_if_a_successor_ends_or_does_not_run_within_two_minutes(age, fields, acts):
     web = spread_over("web", "aa")
 
     assert RebalanceState(*nodes("ab"), *web, move_successor(web[0], 2, "b", age, **fields)).acts() == acts

@@ -51,7 +51,7 @@ def moves_under_way(count, age=60):
         (None, a_network(), False),
     ],
 )
-def test_requests_moves_new_room_and_the_setting_wake_the_rebalancer(old, new, wakes):
+def test_requests_moves_freed_resources_and_setting_changes_wake_the_rebalancer(old, new, wakes):
     assert keys_after_change(Rebalancer(), old, new) == ([KEY] if wakes else [])
 
 
@@ -61,7 +61,7 @@ def test_only_automatic_rebalancing_replans_every_minute():
 
 
 @pytest.mark.parametrize("made", [a_global_service(), a_job()])
-def test_global_services_and_jobs_are_left_alone(made):
+def test_global_services_and_jobs_are_not_rebalanced(made):
     tasks = [a_task(made, slot, node_id="a") for slot in (1, 2)]
 
     assert RebalanceState(AUTOMATIC, *nodes("ab"), made, *tasks).outcome() == ([], 60)
@@ -77,7 +77,7 @@ def test_moves_begin_a_second_after_the_last_request_unless_the_clock_was_set_ba
     assert RebalanceState(*state).outcome() == outcome
 
 
-def test_all_requests_end_together_when_no_move_helps():
+def test_all_rebalance_requests_end_together_when_no_move_improves_the_balance():
     state = [*nodes("ab"), *spread_over("web", "ab"), *spread_over("api", "a"), *spread_over("off", "")]
 
     assert RebalanceState(*state).outcome() == (["end web", "end api", "end off"], None)
@@ -141,7 +141,7 @@ def test_services_that_need_no_move_or_cannot_move_yet_do_not_hold_up_the_next()
     ("count", "age", "moves"),
     [(2, 60, True), (3, 60, False), (4, 60, False), (3, 120, False), (3, 121, True)],
 )
-def test_three_moves_are_under_way_at_most_apart_from_overdue_ones(count, age, moves):
+def test_at_most_three_moves_are_in_progress_not_counting_overdue_ones(count, age, moves):
     state = [*nodes("ab"), *spread_over("web", "aa"), *moves_under_way(count, age)]
 
     assert RebalanceState(*state).outcome() == (["move web.2 to b"] if moves else [], 1)
@@ -167,7 +167,7 @@ def test_a_successors_reservation_counts_once_even_before_it_is_placed(to, where
 
 
 @pytest.mark.parametrize(("on", "target"), [("", "c"), ("b", "c"), ("c", "b")])
-def test_a_moved_task_counts_where_it_is_placed_or_else_where_it_is_to_go(on, target):
+def test_a_moved_task_counts_on_its_assigned_node_or_else_on_its_target_node(on, target):
     api = spread_over("api", "a")
     arriving = move_successor(api[0], 1, "b", **{**(IS_PREPARING if on else IS_UNPLACED), "on": on})
     state = [*nodes("abc"), *api, arriving, *spread_over("web", "a"), *others("a")]

@@ -78,7 +78,7 @@ def test_a_burst_is_spread_evenly_in_one_pass() -> None:
     assert len(placed(store, service)) == 10
 
 
-def test_filters_see_only_the_nodes_that_rank_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_filters_are_applied_only_to_the_top_ranked_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes, service = [a_node(f"n{i}") for i in range(100)], a_service()
     seen, passes = [], Pipeline.passes
     monkeypatch.setattr(Pipeline, "passes", lambda *arguments: seen.append(arguments) or passes(*arguments))
@@ -125,7 +125,9 @@ def test_the_same_state_is_always_scheduled_in_the_same_way() -> None:
         ),
     ],
 )
-def test_a_task_that_fits_nowhere_is_told_why(objects: list[pb.Node], message: str) -> None:
+def test_a_task_that_fits_on_no_node_gets_the_reason_as_its_error(
+    objects: list[pb.Node], message: str
+) -> None:
     template = reserving(memory=GIB, cpus=1)
     template.placement.constraints.append("node.labels.zone != west")
     service = a_service(task_template=template)
@@ -135,7 +137,7 @@ def test_a_task_that_fits_nowhere_is_told_why(objects: list[pb.Node], message: s
     assert next(iter(store.view.tasks)).status.state == pb.TASK_STATE_PENDING
 
 
-def test_of_several_constraints_the_ones_that_are_not_satisfied_are_named() -> None:
+def test_the_pending_reason_names_only_the_unsatisfied_constraints() -> None:
     template = pb.TaskSpec()
     desired = ["node.role==worker", "node.labels.zone==east", "node.labels.disk == ssd"]
     template.placement.constraints.extend(desired)
@@ -149,14 +151,14 @@ def test_of_several_constraints_the_ones_that_are_not_satisfied_are_named() -> N
     )
 
 
-def test_the_reason_is_written_once() -> None:
+def test_the_pending_reason_is_written_only_once() -> None:
     service = a_service()
     store = schedule(service, a_waiting_task(service))
 
     assert placement_edits(Scheduler(), store) == []
 
 
-def test_reservations_are_kept_within_what_a_node_has() -> None:
+def test_reservations_never_exceed_a_nodes_resources() -> None:
     service = a_service(task_template=reserving(memory=3 * GIB))
     node = a_node(memory=8 * GIB)
     store = schedule(node, service, *(a_waiting_task(service, i) for i in range(1, 6)))
@@ -268,7 +270,7 @@ def test_missing_plugins_are_named() -> None:
     assert the_error(store, service) == 'no suitable node (missing plugin on 1 node: log driver "splunk")'
 
 
-def test_the_platform_of_the_image_has_to_be_the_nodes() -> None:
+def test_the_image_platform_must_match_the_nodes_platform() -> None:
     template = pb.TaskSpec(
         placement=pb.Placement(
             platforms=[
@@ -335,7 +337,7 @@ def test_a_task_on_an_overlay_waits_for_a_node_that_has_overlays() -> None:
     assert placed(published, service) == {node.id: 1}
 
 
-def test_max_replicas_per_node_is_kept() -> None:
+def test_max_replicas_per_node_is_enforced() -> None:
     template = pb.TaskSpec(placement=pb.Placement(max_replicas=2))
     service, nodes = a_service(task_template=template), [a_node("a"), a_node("b")]
     store = schedule(*nodes, service, *(a_waiting_task(service, i) for i in range(1, 6)))
@@ -376,7 +378,7 @@ def test_tasks_are_spread_over_nested_preferences() -> None:
     assert set(placed(store, service).values()) == {2}
 
 
-def test_a_branch_without_room_leaves_its_share_to_the_others() -> None:
+def test_a_full_preference_branch_leaves_its_share_of_tasks_to_the_other_branches() -> None:
     small = a_node("s", labels={"zone": "east"}, memory=GIB)
     large = a_node("l", labels={"zone": "west"}, memory=64 * GIB)
     template = spreading("node.labels.zone")
@@ -411,7 +413,7 @@ def test_a_burst_of_many_services_is_placed_in_steps() -> None:
     assert steps[-6:] == [False, True] * 3
 
 
-def test_a_plan_that_was_not_committed_books_nothing() -> None:
+def test_an_uncommitted_plan_reserves_no_resources() -> None:
     service = a_service(task_template=reserving(memory=5 * GIB))
     store = make_store(a_node(memory=8 * GIB), service, a_waiting_task(service))
     scheduler = Scheduler()
@@ -422,7 +424,7 @@ def test_a_plan_that_was_not_committed_books_nothing() -> None:
     assert sum(placed(store, service).values()) == 1
 
 
-def test_a_node_that_changed_meanwhile_is_not_given_the_task() -> None:
+def test_a_task_is_not_assigned_to_a_node_that_changed_since_the_plan() -> None:
     node, service = a_node(), a_service()
     store = make_store(node, service, a_waiting_task(service))
     edits = placement_edits(Scheduler(), store)
@@ -461,7 +463,7 @@ def test_node_accounts_are_reused_and_updated_when_a_task_stops() -> None:
     assert before[nodes[0].id].tasks == 0
 
 
-def test_a_waiting_task_is_placed_when_room_is_made() -> None:
+def test_a_pending_task_is_placed_when_resources_are_freed() -> None:
     service = a_service("web", replicas=2, task_template=reserving(memory=5 * GIB))
     first, second = a_node("a", memory=8 * GIB), a_node("b", memory=8 * GIB)
     with Cluster(first, service) as cluster:
@@ -483,7 +485,7 @@ def test_a_task_whose_node_was_removed_before_it_was_confirmed_waits_quietly() -
     assert task.status.err == ""
 
 
-def test_tasks_are_spread_over_facts_of_nodes_that_are_not_labels() -> None:
+def test_tasks_are_spread_over_node_attributes_other_than_labels() -> None:
     manager, workers = a_node("m", role=pb.NODE_ROLE_MANAGER), [a_node(f"w{i}") for i in range(3)]
     service = a_service(task_template=spreading("node.role"))
     store = schedule(manager, *workers, service, *(a_waiting_task(service, i) for i in range(1, 9)))
@@ -544,7 +546,7 @@ def test_new_tasks_avoid_a_node_that_the_others_cannot_reach(reports, state, exp
     assert [placed(store, service).get(node.id, 0) for node in nodes] == expected
 
 
-def test_a_node_forgets_the_host_ports_of_tasks_that_are_gone() -> None:
+def test_the_host_ports_of_deleted_tasks_are_freed_on_their_node() -> None:
     node, service = a_node(), a_service()
     account = NodeInfo(node, [])
 

@@ -117,7 +117,7 @@ def test_only_one_off_tasks_are_placed_during_a_restore():
     assert one_off.node_id == "n1"
 
 
-def test_the_last_room_goes_to_a_task_that_can_run_nowhere_else_and_then_to_the_lowest_slot():
+def test_the_last_free_resources_go_to_a_task_with_no_other_node_then_to_the_lowest_slot():
     tasks = a_waiting_task(LARGE, 2), a_waiting_task(LARGE, 1), a_waiting_task(OTHER, 0, node_id="n1")
 
     second, first, own = after_pass(host("n1"), busy("n2"), *tasks)
@@ -195,7 +195,7 @@ def test_a_stand_in_waits_for_a_task_with_data_that_may_still_run(node_state, ob
         (pinned(path("/nfs/db")), busy("n2"), [], "n1"),
     ],
 )
-def test_a_task_goes_where_a_rebalance_sends_it_unless_it_does_not_fit_or_data_decides(
+def test_a_task_goes_to_its_rebalance_target_unless_it_does_not_fit_or_is_bound_to_data(
     service, target, objects, expected
 ):
     task = a_waiting_task(service, moves_to="n2")
@@ -212,7 +212,7 @@ def test_one_pass_places_all_moved_tasks_of_a_service():
 @pytest.mark.parametrize(
     ("claims", "seconds", "expected"), [([], 0.999, ""), ([], 1, "n1"), ([claim("data", "n1")], 0, "n1")]
 )
-def test_a_task_waits_a_second_before_it_makes_a_claim(claims, seconds, expected):
+def test_a_task_waits_a_second_before_it_claims_a_volume(claims, seconds, expected):
     assert outcomes(host("n1"), *claims, a_waiting_task(DB), seconds=seconds) == [expected]
 
 
@@ -244,7 +244,7 @@ def test_a_task_goes_to_its_data_or_records_where_it_left_unclaimed_data(service
     ("wait_ns", "seconds", "text"),
     [(None, 299.999, "5m0s"), (None, 300, ""), (10**10, 9.999, "10s"), (10**10, 10, ""), (0, 0, "")],
 )
-def test_a_sticky_task_waits_for_its_node_as_long_as_its_service_says_now(wait_ns, seconds, text):
+def test_a_sticky_task_waits_for_its_node_for_its_services_current_timeout(wait_ns, seconds, text):
     service = using(volume(), sticky_volumes=True, sticky_wait_ns=wait_ns)
     objects = host("n1", **DOWN), host("n2"), service, ended(STICKY, "n1"), a_waiting_task(STICKY)
     waiting = "waits for n1, which has its volume data (the node is down); after {} it starts elsewhere"
@@ -263,7 +263,7 @@ def test_a_sticky_task_waits_for_its_node_as_long_as_its_service_says_now(wait_n
     ],
     ids=["removed", "full", "released"],
 )
-def test_a_sticky_task_waits_only_for_a_node_that_is_away(service, objects):
+def test_a_sticky_task_waits_only_for_a_node_that_is_unavailable(service, objects):
     assert outcomes(host("n2"), *objects, ended(service, "n1"), a_waiting_task(service)) == ["n2"]
 
 
@@ -354,7 +354,7 @@ def test_a_waiting_task_names_its_data_and_a_node_that_only_has_to_be_activated(
         ),
     ],
 )
-def test_a_replica_keeps_off_the_node_with_the_volume_of_another(objects, expected):
+def test_a_replica_avoids_the_node_that_has_another_replicas_volume(objects, expected):
     assert outcomes(*objects, a_waiting_task(APART, 1), a_waiting_task(APART, 2))[1] == expected
 
 
@@ -379,7 +379,7 @@ def test_a_task_takes_no_room_on_its_predecessors_node_if_that_has_lost_the_shar
     assert outcomes(host("n1"), old, *tasks) == [f"no suitable node; n1 {UNSHARED}", "n1"]
 
 
-def test_an_assigned_task_records_its_shared_paths_and_forgets_why_it_waited():
+def test_an_assigned_task_records_its_shared_paths_and_clears_its_pending_reason():
     status = {"err": "waits", "pending_reason": "volume", "cause": {"data": "data"}}
     waiting = a_waiting_task(using(path("/nfs/db"), path()), status=status)
 
@@ -402,7 +402,7 @@ def test_an_assigned_task_records_its_shared_paths_and_forgets_why_it_waited():
         {"err": "no suitable node", "pending_reason": "no_nodes", "cause": {"data": "data"}},
     ],
 )
-def test_an_outdated_reason_is_replaced(status):
+def test_an_outdated_pending_reason_is_replaced(status):
     (task,) = after_pass(a_waiting_task(PLAIN, status=status), seconds=7)
 
     assert task.status == pb.TaskStatus(
@@ -414,7 +414,7 @@ def test_an_outdated_reason_is_replaced(status):
 
 
 @pytest.mark.parametrize("level", [6, 7])
-def test_a_reason_with_a_cause_is_written_once(level):
+def test_a_pending_reason_with_a_cause_is_written_once(level):
     store = cluster_store(claim("data", "n1"), a_waiting_task(DB), level=level)
     edits = placement_edits(Scheduler(), store)
 
@@ -444,7 +444,7 @@ def replace_task(**fields):
         replace_task(state=pb.TASK_STATE_ASSIGNED, node_id="n2"),
     ],
 )
-def test_a_task_that_has_stopped_waiting_since_the_plan_is_left_alone(nodes, change):
+def test_a_task_that_is_no_longer_pending_at_commit_time_is_not_changed(nodes, change):
     assert changes_despite(change, *nodes, host("n2", **DOWN), a_waiting_task(PLAIN, id="new")) == 0
 
 

@@ -64,11 +64,13 @@ def spread(count, *accounts, over=(), replaced="", failed_at=None, blamed=(), fr
         ({"own": 9}, {"is_full": True}),
     ],
 )
-def test_nodes_rank_by_health_then_own_tasks_then_all(here, there, better, worse):
+def test_nodes_rank_by_health_then_the_services_task_count_then_the_total_task_count(
+    here, there, better, worse
+):
     assert spread(1, account(here, **better), account(there, **worse)) == {here: 1}
 
 
-def test_a_node_that_is_to_blame_for_failures_comes_after_a_crowded_and_impaired_one():
+def test_a_node_that_caused_failures_ranks_below_a_crowded_and_impaired_node():
     assert spread(3, account("n1"), account("n2", own=9, is_full=True), blamed={"n1"}) == {"n2": 3}
 
 
@@ -81,7 +83,7 @@ def test_other_failures_decide_only_between_nodes_with_equally_many_replicas(her
 
 
 @pytest.mark.parametrize(("blamed", "chosen"), [((), "n2"), ({"n2"}, "n1")])
-def test_a_node_that_a_trial_avoids_ranks_like_one_that_is_to_blame(blamed, chosen):
+def test_a_node_that_a_trial_avoids_ranks_like_a_node_that_caused_failures(blamed, chosen):
     avoided = account("n1")
     avoided.avoided_by.add("web")
 
@@ -99,7 +101,9 @@ def test_a_node_that_a_trial_avoids_ranks_like_one_that_is_to_blame(blamed, chos
         ((1, 3), (0, 2), False),
     ],
 )
-def test_a_task_that_is_being_replaced_does_not_count(here, there, tasks_here, tasks_there, stays):
+def test_a_task_that_is_being_replaced_is_not_counted_for_spreading(
+    here, there, tasks_here, tasks_there, stays
+):
     chosen = spread(1, account(here, *tasks_here), account(there, *tasks_there), replaced=here)
 
     assert chosen == {here if stays else there: 1}
@@ -114,7 +118,7 @@ def test_the_first_preference_divides_the_tasks_and_the_second_each_share():
 
 @in_both_orders
 @pytest.mark.parametrize("over", [[ZONE], [ZONE, RACK]])
-def test_a_zone_with_fewer_tasks_catches_up_first(here, there, over):
+def test_a_zone_with_fewer_tasks_gets_new_tasks_first(here, there, over):
     accounts = account(here, 1, zone=here), account(there, 4, zone=there)
 
     assert spread(5, *accounts, over=over) == {here: 4, there: 1}
@@ -153,7 +157,7 @@ def test_a_node_is_avoided_after_an_oom_kill_unless_the_other_is_full_or_has_a_r
 
 
 @pytest.mark.parametrize(("free_mib", "chosen"), [(520, "n1"), (300, "n2")])
-def test_memory_counts_before_the_number_of_tasks_only_where_it_is_short(free_mib, chosen):
+def test_memory_outranks_the_task_count_only_on_nodes_that_are_low_on_memory(free_mib, chosen):
     accounts = account("n1"), account("n2", others=1)
 
     assert spread(1, *accounts, free_mib={"n1": free_mib, "n2": 900}) == {chosen: 1}

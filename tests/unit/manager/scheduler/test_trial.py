@@ -51,13 +51,13 @@ def a_trial(*objects):
     return trial
 
 
-async def test_tasks_that_find_no_room_beside_those_that_run_are_counted():
+async def test_tasks_that_do_not_fit_beside_the_running_tasks_are_counted():
     found = await without_node([sized("web", 5, 1), sized("api", 2, 0)], *with_tasks(sized("db", 1, 1), 1))
 
     assert found == {"web": [(2, NO_ROOM)], "api": []}
 
 
-async def test_a_service_that_is_removed_makes_room():
+async def test_a_removed_service_frees_its_resources_in_the_trial():
     db = with_tasks(sized("db", 1, 4), 1)
 
     assert await without_node([sized("web", 1, 4)], *db, removed_service_ids=["db"]) == {"web": []}
@@ -68,7 +68,7 @@ async def test_a_service_that_is_removed_makes_room():
     [sized("db", 1, 2), sized("db", 2, 1), sized("db", 2, 1, update_config={"order": START_FIRST})],
     ids=["fewer", "smaller", "smaller, started first"],
 )
-async def test_a_service_that_shrinks_makes_room(db):
+async def test_a_scaled_down_service_frees_resources_in_the_trial(db):
     found = await without_node([sized("web", 3, 1), db], *with_tasks(sized("db", 2, 2), 2))
 
     assert found == {"web": [(1, NO_ROOM)], "db": []}
@@ -79,13 +79,13 @@ async def test_an_updated_task_may_reuse_its_predecessors_reservation(gib, expec
     assert await without_node([sized("db", 1, gib)], *with_tasks(sized("db", 1, 3), 1)) == {"db": expected}
 
 
-async def test_a_task_keeps_its_room_if_its_successor_finds_none():
+async def test_a_task_keeps_its_reservation_if_its_successor_cannot_be_placed():
     found = await without_node([sized("db", 1, 5), sized("web", 2, 1)], *with_tasks(sized("db", 1, 3), 1))
 
     assert found == {"db": [(1, NO_ROOM)], "web": [(1, NO_ROOM)]}
 
 
-async def test_a_slot_that_was_abandoned_needs_no_room():
+async def test_an_abandoned_slot_needs_no_resources():
     web = sized("web", 1, 5)
     web.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
     ended = a_task(web, 1, pb.TASK_STATE_FAILED, pb.TASK_STATE_SHUTDOWN, "a")
@@ -94,19 +94,19 @@ async def test_a_slot_that_was_abandoned_needs_no_room():
 
 
 @pytest.mark.parametrize("state", [pb.TASK_STATE_NEW, pb.TASK_STATE_RUNNING])
-async def test_errors_that_are_not_the_schedulers_are_not_reported(state):
+async def test_only_scheduling_errors_are_reported_by_the_trial(state):
     web = sized("web", 1, 1)
 
     assert await without_node([web], web, a_task(web, 1, state, status={"err": "other"})) == {"web": []}
 
 
-async def test_a_scheduled_job_gets_the_room_that_the_services_leave():
+async def test_a_scheduled_job_gets_the_resources_that_the_services_leave_free():
     job = a_job("job", 2, schedule=NIGHTLY, task_template=needs(2))
 
     assert await without_node([job, sized("web", 1, 2)]) == {"job": [(1, NO_ROOM)], "web": []}
 
 
-async def test_the_next_run_of_a_scheduled_job_has_the_room_of_the_present_one():
+async def test_the_next_run_of_a_scheduled_job_reuses_the_resources_of_the_current_run():
     job = a_job(schedule=NIGHTLY, task_template=needs(4))
 
     assert await without_node([job], *with_tasks(job, 1)) == {"job": []}
@@ -119,7 +119,7 @@ async def test_a_job_that_has_not_changed_does_not_run_again():
     assert await without_node([job]) == {"job": [(1, NO_ROOM)]}
 
 
-async def test_a_new_pinned_volume_does_not_delay_the_answer():
+async def test_a_new_pinned_volume_does_not_delay_the_trial_result():
     db = sized("db", 1, 5)
     db.spec.task_template.placement.pin_volumes = True
     db.spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d")
@@ -137,7 +137,7 @@ async def test_a_network_that_is_yet_to_be_made_needs_its_driver_on_the_node():
     assert found == {"web": [(1, "missing plugin")]}
 
 
-async def test_a_global_service_that_no_node_would_run_says_why():
+async def test_a_global_service_without_an_eligible_node_reports_the_reason():
     nowhere = a_global_service("nowhere", task_template={"placement": {"constraints": ["node.hostname==b"]}})
 
     assert await without_node([nowhere, a_global_service(), a_service("off", 0)]) == {

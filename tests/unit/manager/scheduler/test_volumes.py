@@ -90,7 +90,7 @@ def test_data_without_a_claim_binds_a_task_to_the_only_node_that_can_have_it(ser
         (DB, [host("n1", "data"), host("", "data", id="n2")], f"its volume data is on n1 and n2: {CHOOSE}"),
     ],
 )
-def test_a_task_whose_data_is_in_doubt_is_told_why_it_waits(service, objects, problem):
+def test_a_task_whose_data_location_is_uncertain_reports_why_it_waits(service, objects, problem):
     assert binding(service, *objects).problem == problem
 
 
@@ -153,7 +153,7 @@ def test_a_user_chooses_among_the_nodes_where_other_services_have_the_path(count
 
 @pytest.mark.parametrize(("service", "name"), [(DB, "volume data"), (WRITER, "path /srv/db")])
 @pytest.mark.parametrize(("count", "is_refused"), [(1, False), (2, True), (3, True)])
-def test_no_claim_is_made_beyond_the_limit(monkeypatch, service, name, count, is_refused):
+def test_no_volume_claim_is_made_beyond_the_claim_limit(monkeypatch, service, name, count, is_refused):
     monkeypatch.setattr(volumes, "CLAIMS_MAX", 2)
     released = claim("released", "n1")
     released.spec.released = True
@@ -237,7 +237,7 @@ def test_a_binding_takes_placements_of_the_same_pass_into_account(service, field
     assert (found.node_id, found.preferred_id) == expected
 
 
-def test_nodes_are_taken_by_the_claims_of_other_replicas_also_by_planned_ones():
+def test_existing_and_planned_claims_of_other_replicas_exclude_their_nodes():
     claims = [claim("data", "n1", 1), claim("data", "n2", 2), claim("data", "n3", 3, released=True)]
     bindings = Bindings(cluster_store(APART, *claims).view)
     bindings.plan(bindings.of(a_waiting_task(APART, 4)), "n4")
@@ -263,7 +263,7 @@ def test_a_pinned_replica_needs_the_shared_file_systems_that_it_writes_to(level,
 
 @in_both_orders
 @pytest.mark.parametrize("node_state", [pb.NODE_STATE_UNKNOWN, pb.NODE_STATE_READY])
-def test_a_task_with_volumes_on_two_nodes_is_told_to_move_the_second(here, there, node_state):
+def test_the_error_for_volumes_on_two_nodes_advises_moving_the_second_volume(here, there, node_state):
     nodes = [host(name, state=node_state) for name in (here, there)]
 
     assert binding(TWO, *nodes, claim("data", here), claim("logs", there)).problem == (
@@ -273,7 +273,7 @@ def test_a_task_with_volumes_on_two_nodes_is_told_to_move_the_second(here, there
 
 
 @pytest.mark.parametrize(("kept", "lost"), [("data", "logs"), ("logs", "data")])
-def test_a_task_with_volumes_on_two_nodes_is_told_to_restore_the_one_whose_node_is_down(kept, lost):
+def test_the_error_for_volumes_on_two_nodes_advises_restoring_the_one_on_a_down_node(kept, lost):
     objects = host("n1"), host("n2", **DOWN), claim(kept, "n1"), claim(lost, "n2")
 
     assert "restore" not in binding(TWO, *objects).problem

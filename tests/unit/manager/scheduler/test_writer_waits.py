@@ -167,7 +167,7 @@ def test_allowing_several_writers_starts_the_waiting_task():
 
 
 @pytest.mark.parametrize("labelled", ["db", "new"])
-def test_a_label_that_dockers_client_can_set_starts_the_waiting_task(labelled):
+def test_a_label_that_the_docker_cli_can_set_unblocks_the_waiting_task(labelled):
     with Cluster(a_node()) as cluster:
         start_in_turn(cluster, service("db"), service("new"))
         assert "swarmlet.single-writer=false" in cluster.tasks("new")[0].status.err

@@ -39,7 +39,7 @@ def clocks(cluster: Cluster) -> tuple[int, list[int]]:
     return found.primary, [key.clock for key in found.keys]
 
 
-def test_keys_are_created_only_with_the_first_encrypted_network() -> None:
+def test_overlay_keys_are_created_only_with_the_first_encrypted_network() -> None:
     with Cluster(a_network("plain")) as cluster:
         cluster.run(HOUR)
         assert not keys(cluster).keys
@@ -64,7 +64,7 @@ def test_the_sending_key_is_rotated_every_twelve_hours(cluster: Cluster) -> None
     assert clocks(cluster) == (3, [2, 3, 4])
 
 
-def test_a_change_that_is_overdue_by_days_is_made_once(cluster: Cluster) -> None:
+def test_a_key_rotation_that_is_overdue_by_days_happens_only_once(cluster: Cluster) -> None:
     cluster.now += 5 * ROTATION
     cluster.change_leader()
     cluster.settle()
@@ -87,7 +87,7 @@ def say(cluster: Cluster, hostname: str, **engine: int) -> None:
     cluster.settle()
 
 
-def test_a_key_that_has_been_used_a_lot_is_changed_at_once_and_only_once(cluster: Cluster) -> None:
+def test_a_heavily_used_key_is_rotated_immediately_and_only_once(cluster: Cluster) -> None:
     for name in ("busy", "idle"):
         cluster.commit(lambda tx, name=name: tx.create(a_node(name)))  # type: ignore[misc]
         say(cluster, name, overlay_key=2)
@@ -128,7 +128,7 @@ def test_a_new_leader_whose_clock_is_behind_does_not_rotate_early(cluster: Clust
     assert clocks(cluster) == (1, [1, 2])
 
 
-def test_a_clock_that_was_ahead_by_days_puts_the_next_change_off_by_half_a_day_at_most(
+def test_a_clock_that_was_days_ahead_postpones_the_next_rotation_by_at_most_half_a_day(
     cluster: Cluster,
 ) -> None:
     cluster.now -= timedelta(days=30)

@@ -139,7 +139,7 @@ async def test_removing_the_node_that_blocks_a_rotation_completes_the_rotation()
     assert not swarm.cluster.root_rotation_in_progress
 
 
-async def test_nothing_is_done_without_a_rotation() -> None:
+async def test_the_rotation_controller_changes_nothing_when_no_rotation_is_active() -> None:
     swarm = await rotating(CERTIFIED)
     stood = pb.Cluster()
     stood.CopyFrom(swarm.cluster)

@@ -36,7 +36,7 @@ def set_specs(cluster: Cluster, spec: pb.ServiceSpec, previous: pb.ServiceSpec) 
 
 
 @pytest.mark.parametrize("make", [a_secret, a_config])
-def test_an_old_version_goes_when_neither_the_spec_nor_the_previous_one_has_it(
+def test_an_old_secret_version_is_deleted_when_neither_current_nor_previous_spec_uses_it(
     make: Callable[[str], pb.Secret | pb.Config],
 ) -> None:
     new, old = make("key"), make("key")
@@ -56,7 +56,7 @@ def test_an_old_version_goes_when_neither_the_spec_nor_the_previous_one_has_it(
         assert [each.id for each in table] == [new.id]
 
 
-def test_an_old_version_goes_with_its_last_user_and_the_newest_stays() -> None:
+def test_an_old_secret_version_is_deleted_with_its_last_user_and_the_newest_is_kept() -> None:
     new = a_secret("key")
     old = a_secret("key")
     old.replaced_by = new.id
@@ -72,7 +72,7 @@ def test_an_old_version_goes_with_its_last_user_and_the_newest_stays() -> None:
         assert [each.id for each in cluster.view.secrets] == [new.id]
 
 
-def test_an_old_version_stays_until_the_last_task_that_has_it_is_stopped() -> None:
+def test_an_old_secret_version_is_kept_until_the_last_task_using_it_is_stopped() -> None:
     old, service = a_secret("key"), a_service()
     old.replaced_by = "newer"
     task = a_task(service)

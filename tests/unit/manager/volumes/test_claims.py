@@ -36,7 +36,7 @@ def has(cluster, name, *volumes):
     ("away", "word"),
     [({"state": pb.NODE_STATE_DOWN}, "down"), ({"availability": pb.NODE_AVAILABILITY_DRAIN}, "drained")],
 )
-def test_task_waits_for_its_node_however_long(cluster, away, word):
+def test_a_task_waits_indefinitely_for_the_node_with_its_claimed_volume(cluster, away, word):
     start(cluster, a_user())
     (home,) = places(cluster)
 
@@ -63,7 +63,7 @@ def test_task_waits_while_its_node_is_full(cluster):
     )
 
 
-def test_claim_outlives_its_service_and_binds_one_that_does_not_pin(cluster):
+def test_a_claim_outlives_its_service_and_binds_a_later_unpinned_service(cluster):
     start(cluster, a_user())
     home = places(cluster)
     cluster.remove_service("db")
@@ -92,7 +92,7 @@ def test_services_that_share_a_volume_run_on_one_node(cluster):
     [a_user("db", "data-{{.Task.Slot}}", replicas=3), a_user(replicas=3, max_replicas=1)],
     ids=["a name each", "one per node"],
 )
-def test_replicas_with_a_volume_each_keep_theirs(cluster, service):
+def test_replicas_with_one_volume_each_keep_their_own_volumes(cluster, service):
     start(cluster, service)
     before = places(cluster)
     assert sorted(before) == ["a", "b", "c"]
@@ -306,7 +306,7 @@ def test_task_of_a_replaced_host_names_the_command_that_releases_its_replica(clu
     )
 
 
-def test_claim_ends_if_no_task_ever_made_the_volume(cluster):
+def test_a_claim_is_released_if_no_task_ever_created_the_volume(cluster):
     service = a_user()
     service.spec.task_template.container_spec.image = "missing"
     start(cluster, service)
@@ -433,7 +433,7 @@ def test_claim_for_a_host_that_is_still_to_join_keeps_an_unpinned_task_waiting(c
     assert places(cluster) == ["d"]
 
 
-def test_a_full_list_of_uses_drops_only_the_oldest_of_removed_services(cluster, monkeypatch):
+def test_a_full_list_of_volume_uses_drops_only_the_oldest_entry_of_a_removed_service(cluster, monkeypatch):
     def users():
         return [use.service for claim in cluster.view.volume_claims for use in claim.uses]
 

@@ -79,7 +79,7 @@ async def swarm():
     await asyncio.gather(jobs, return_exceptions=True)
 
 
-async def test_superseded_copy_is_claimed_only_by_force_which_moves_the_mark(swarm):
+async def test_a_superseded_copy_is_claimed_only_with_force_which_moves_the_superseded_mark(swarm):
     await swarm.claim_for("b", force=True)
     await swarm.until(lambda: swarm.marked() == ["a"])
 
@@ -133,7 +133,7 @@ async def test_replacement_marks_the_source_before_the_claim_moves(swarm, target
         ([FailedPrecondition("no room")], "node b: no room"),
     ],
 )
-async def test_move_begins_again_when_a_node_loses_its_session(swarm, errors, error):
+async def test_a_volume_move_restarts_when_a_node_loses_its_session(swarm, errors, error):
     swarm.errors = list(errors)
     await swarm.replace_on("b")
 

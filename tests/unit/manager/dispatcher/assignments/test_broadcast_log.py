@@ -16,7 +16,7 @@ def test_revisions_without_a_change_take_no_memory():
     assert len(log._made) == 1
 
 
-async def test_removed_networks_are_forgotten():
+async def test_removed_networks_are_dropped_from_the_broadcast_log():
     store = make_store()
     shown = ShownNetworks(store)
 

@@ -127,7 +127,7 @@ def _publish_or_not(transaction: Transaction, service_id: str) -> None:
             )
 
 
-async def test_agents_get_deltas_and_those_of_the_first_release_get_whole_entries() -> None:
+async def test_current_agents_get_deltas_and_first_release_agents_get_whole_entries() -> None:
     node, other = a_node("a"), a_node("b")
     service = a_published_service()
     tasks = [a_serving_task(service, node.id, slot=slot) for slot in (1, 2, 3)]

@@ -419,7 +419,7 @@ async def test_a_session_that_fails_while_leaving_a_network_is_removed_from_its_
         await agent.close()
 
 
-async def test_a_nodes_address_behind_nat_is_still_sent_by_a_leader_that_does_not_see_it() -> None:
+async def test_a_nodes_nat_address_is_still_sent_by_a_leader_that_has_not_observed_it() -> None:
     node = a_node()
     node.status.ClearField("addr")
     store = make_store(node)

@@ -31,7 +31,7 @@ class _Transport(asyncio.Transport):
         self.writer.resume_writing()
 
 
-def test_a_large_message_goes_out_as_it_is_read_and_later_ones_follow() -> None:
+def test_a_large_message_is_written_as_the_peer_reads_and_later_messages_follow() -> None:
     transport = _Transport()
     shared = b"x" * (3 * PIECE_BYTES)
 
@@ -45,7 +45,7 @@ def test_a_large_message_goes_out_as_it_is_read_and_later_ones_follow() -> None:
     assert list(Frames().feed(b"".join(transport.pieces))) == [b"own" + shared + b"end", b"later"]
 
 
-def test_a_small_message_goes_out_at_once() -> None:
+def test_a_small_message_is_written_immediately() -> None:
     transport = _Transport()
 
     transport.writer.send(b"a", b"b")

@@ -106,7 +106,7 @@ async def relaying(
             await relay.close()
 
 
-async def test_a_task_runs_and_drains_at_another_manager_than_the_leader(tmp_path: Path) -> None:
+async def test_a_task_runs_and_drains_when_its_agent_is_relayed_by_a_follower(tmp_path: Path) -> None:
     service = a_published_service()
     task = a_serving_task(service, NODE.id)
     task.status.state = pb.TASK_STATE_ASSIGNED
@@ -178,7 +178,7 @@ async def test_an_agent_keeps_its_connection_when_its_relay_becomes_the_leader(t
     assert admitted == [NODE.id]
 
 
-async def test_the_leader_sends_an_agent_to_another_manager(tmp_path: Path) -> None:
+async def test_the_leader_redirects_an_agent_to_another_manager(tmp_path: Path) -> None:
     store = make_store(NODE)
     async with (
         leading(store, managers=()) as dispatcher,
@@ -366,7 +366,7 @@ async def test_a_busy_leader_still_answers_relayed_heartbeats_and_keeps_nodes_re
 
 
 @pytest.mark.integration
-async def test_a_link_that_fails_in_an_unknown_way_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_relay_link_is_retried_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "LEADER_SECONDS", 1.0)
     dialled: list[str] = []
 
@@ -393,9 +393,7 @@ async def test_a_relayed_agent_is_told_that_its_node_was_removed() -> None:
             await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
 
-async def test_a_link_that_is_not_accepted_is_tried_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_refused_relay_link_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = make_store(NODE)
     accept, refused = RelayedSessions.accept, []
 
@@ -449,7 +447,7 @@ async def test_a_malformed_message_ends_only_its_senders_session(said: bytes) ->
         assert len(dispatcher.sessions) == 1
 
 
-async def test_logs_and_answers_go_to_the_leader() -> None:
+async def test_logs_and_call_responses_go_to_the_leader() -> None:
     store = make_store(NODE)
     async with (
         leading(store, managers=()) as dispatcher,
@@ -463,7 +461,7 @@ async def test_logs_and_answers_go_to_the_leader() -> None:
 
 
 @pytest.mark.parametrize("case", ["a small swarm", "a leader of an earlier release"])
-async def test_agents_are_sent_to_the_leader_where_nothing_is_relayed(case: str) -> None:
+async def test_agents_are_redirected_to_the_leader_when_relaying_is_off(case: str) -> None:
     store = make_store(NODE)
     async with leading(store, managers=()) as dispatcher:
         is_old = case != "a small swarm"
@@ -590,7 +588,7 @@ async def test_sending_pauses_under_backpressure_from_agent_or_relay_and_then_re
         relayed.session = None
 
 
-async def test_either_manager_closes_a_link_on_which_nonsense_arrives() -> None:
+async def test_either_manager_closes_a_relay_link_that_receives_malformed_data() -> None:
     async with linked() as ends:
         for end in ends:
             end.data_received(framed(b"\xff"))
@@ -606,7 +604,7 @@ async def test_only_the_link_of_a_manager_that_was_demoted_is_closed() -> None:
             assert at_leader.is_open == is_open
 
 
-async def test_a_session_that_waited_for_an_election_begins_here_if_this_manager_has_won() -> None:
+async def test_a_session_awaiting_an_election_is_served_locally_if_this_manager_wins() -> None:
     session, leadership = Mock(), Leadership("")
     leadership.is_leader = True
     dispatcher = Mock(open=AsyncMock(side_effect=[NotLeader(), session]), begun=AsyncMock())

@@ -43,7 +43,7 @@ async def test_a_task_runs_without_grpc(tmp_path: Path) -> None:
         assert node is not None and node.status.addr == "127.0.0.1"
 
 
-async def test_a_manager_of_the_first_release_gets_its_session_by_grpc(
+async def test_a_session_with_a_first_release_manager_uses_grpc(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(adapter, "peer_of", lambda _: Peer(NODE.id, pb.NODE_ROLE_WORKER, CLUSTER_ID))
@@ -137,7 +137,7 @@ async def test_a_connection_outlives_the_leadership_of_its_manager(tmp_path: Pat
         await asyncio.gather(leading_again, return_exceptions=True)
 
 
-async def test_a_call_after_a_long_pause_is_made_with_the_certificate_that_the_node_has_by_then(
+async def test_a_call_after_a_long_pause_uses_the_nodes_current_certificate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     made: list[grpc.aio.Channel] = []
