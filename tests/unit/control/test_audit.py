@@ -78,7 +78,7 @@ async def test_a_refused_change_is_not_recorded():
     assert await recorded(fixture) == []
 
 
-async def test_changes_that_docker_has_no_event_for_are_named_after_their_operation():
+async def test_changes_without_a_docker_event_are_recorded_under_their_operations_name():
     fixture = a_fixture()
     control = as_ann(fixture)
 
@@ -153,7 +153,7 @@ async def test_a_call_to_all_nodes_is_recorded_once_and_a_read_not_at_all():
     assert list(map(brief, await recorded(fixture))) == [("cluster", "prune", "default", "user:ann")]
 
 
-async def test_the_data_of_a_secret_is_in_no_record():
+async def test_no_audit_record_contains_secret_data():
     fixture = a_fixture(secret := a_secret("key"))
     version = fixture.store.view.secrets.get(secret.id).version.index
 
@@ -167,7 +167,7 @@ async def test_the_data_of_a_secret_is_in_no_record():
     assert all(b"hunter2" not in event.SerializeToString() for event in events)
 
 
-async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
+async def test_a_controller_is_recorded_as_author_and_task_statuses_are_not_recorded():
     fixture, task = with_a_running_task()
 
     def change(transaction):
@@ -237,7 +237,7 @@ async def test_hooks_are_recorded_with_their_service_and_without_their_secret():
     assert all(b"d" * 32 not in event.SerializeToString() for event in events)
 
 
-async def test_events_are_chosen_by_author_but_never_by_a_label_of_that_name():
+async def test_events_are_filtered_by_author_but_never_by_a_label_named_author():
     service = a_service("web")
     service.spec.task_template.container_spec.labels["author"] = "user:ann"
     fixture = a_fixture(service, a_task(service, state=pb.TASK_STATE_FAILED))
@@ -249,7 +249,7 @@ async def test_events_are_chosen_by_author_but_never_by_a_label_of_that_name():
         assert [event.attributes["name"] for event in events] == names
 
 
-async def test_the_log_is_bounded_and_controllers_cannot_push_out_clients(monkeypatch):
+async def test_the_log_is_bounded_and_controller_records_cannot_evict_client_records(monkeypatch):
     monkeypatch.setattr(history_module, "CLIENT_RECORDS_MAX", 3)
     monkeypatch.setattr(history_module, "OWN_RECORDS_MAX", 2)
     fixture = a_fixture()
@@ -279,7 +279,7 @@ async def test_the_log_is_in_snapshots_and_is_read_in_pages():
     assert list(violations(other.store.view, other.store.applied_index)) == []
 
 
-async def test_a_reader_is_woken_by_a_record_without_a_change():
+async def test_an_audit_reader_is_woken_by_a_record_that_changes_no_object():
     fixture, _ = with_a_running_task()
     request = pb.EventsRequest(after_index=fixture.store.applied_index)
     request.until.FromDatetime(NOW + timedelta(hours=1))
@@ -377,7 +377,7 @@ def test_every_audited_operation_is_denied_to_viewers():
 
 
 @pytest.mark.parametrize("name", ["get_cluster", "get_unlock_key", "list_access_tokens", "get_access_token"])
-def test_a_viewer_cannot_call_what_returns_tokens(name):
+def test_a_viewer_cannot_call_operations_that_return_tokens(name):
     control = a_fixture().control
     viewer = PermittedControl(control, pb.AccessToken(name="bob"))
     operations = {operation.name: operation for operation in OPERATIONS}

@@ -23,7 +23,7 @@ NAMES = ["edge", "edge-2", "hedge", "/srv/a+b"]
         (["/srv/a+b"], ["/srv/a+b"]),
     ],
 )
-async def test_a_name_matches_a_regular_expression_or_itself(patterns, expected):
+async def test_a_name_filter_matches_as_a_regular_expression_or_literally(patterns, expected):
     networks = [pb.Network(spec=pb.NetworkSpec(name=name)) for name in NAMES]
 
     found = await matching_networks(networks, [pb.Filter(key="name", values=patterns)])
@@ -32,7 +32,7 @@ async def test_a_name_matches_a_regular_expression_or_itself(patterns, expected)
 
 
 @pytest.mark.integration
-async def test_an_expression_that_never_ends_is_refused_and_delays_no_plain_one():
+async def test_a_runaway_regular_expression_is_refused_and_delays_no_simple_filter():
     endless = asyncio.create_task(matching_names(["a" * 60 + "-"], ["(a+)+$"]))
     await asyncio.sleep(0)
 

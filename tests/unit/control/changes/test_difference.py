@@ -27,7 +27,7 @@ def of_containers(old: dict, new: dict) -> list[str]:
         ({"pull_auth": b"one"}, {"pull_auth": b"two"}, ["pullAuth: changed (not shown)"]),
     ],
 )  # fmt: skip
-def test_settings_are_named_as_inspect_shows_them(old, new, lines) -> None:
+def test_differences_name_settings_as_inspect_shows_them(old, new, lines) -> None:
     assert of_containers(old, new) == lines
 
 
@@ -39,7 +39,7 @@ def test_routes_are_compared_by_host_and_path_not_by_position() -> None:
     assert [(each.path, each.old) for each in found] == [("Routes[b.test]", None)]
 
 
-def test_a_field_of_a_newer_version_is_a_difference() -> None:
+def test_an_unknown_field_from_a_newer_version_counts_as_a_difference() -> None:
     newer = pb.ServiceSpec.FromString(b"\xf8\x7f\x01")
 
     assert [str(each) for each in differences(pb.ServiceSpec(), newer)] == ["Spec: changed (not shown)"]
@@ -61,7 +61,7 @@ def with_each_field(descriptor, depth: int = 0):
         yield from ({field.name: [value] if is_list else value} for value in values)
 
 
-def test_every_field_of_a_service_has_a_difference() -> None:
+def test_a_change_to_any_field_of_a_service_is_reported_as_a_difference() -> None:
     for fields in with_each_field(pb.ServiceSpec.DESCRIPTOR):
         spec = pb.ServiceSpec(**fields)
 

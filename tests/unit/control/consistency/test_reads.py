@@ -102,7 +102,7 @@ def full(leader: str | None) -> ManagerFixture:
 # ---- how new
 
 
-async def test_the_leader_makes_sure_that_it_leads_before_every_read() -> None:
+async def test_the_leader_confirms_its_leadership_before_every_read() -> None:
     manager = full("one")
 
     await read_all(manager)
@@ -120,7 +120,7 @@ async def test_a_follower_reads_locally_after_applying_the_leaders_read_index() 
     assert manager.consensus.barriers == 0
 
 
-async def test_a_followers_read_waits_for_what_it_has_not_applied_yet() -> None:
+async def test_a_followers_read_waits_until_it_has_applied_the_read_index() -> None:
     manager = full("two")
     on_two(manager, 7)
     applying = Applying(manager)
@@ -312,7 +312,7 @@ async def test_the_wait_for_a_quorum_ends_at_the_callers_timeout() -> None:
         await ids(manager, CallOptions(timeout_seconds=0.05))
 
 
-async def test_a_manager_that_knows_no_managers_yet_waits_for_a_leader_and_says_that_there_is_none() -> None:
+async def test_a_manager_that_knows_no_managers_yet_waits_and_then_reports_no_leader() -> None:
     manager = a_forwarding_manager(leader=None)
     manager.consensus.members = []
 

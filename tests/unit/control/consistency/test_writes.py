@@ -34,7 +34,7 @@ async def test_a_consensus_error_is_raised_without_a_retry(error: SwarmletError)
     assert (proposer.proposals, fixture.consensus.barriers) == (1, 0)
 
 
-async def test_a_refusal_is_confirmed_by_one_barrier() -> None:
+async def test_a_refused_write_is_confirmed_by_one_barrier() -> None:
     fixture = make_fixture()
 
     with pytest.raises(NotFound, match="not there"):
@@ -84,7 +84,7 @@ async def test_an_empty_write_is_evaluated_again_after_a_barrier() -> None:
         await fixture.control._commit("once", refuse_beside_others)
 
 
-async def test_a_change_needs_no_barrier() -> None:
+async def test_a_write_that_changes_the_state_needs_no_barrier() -> None:
     fixture = make_fixture()
 
     await fixture.control._commit("once", lambda t: t.create(pb.Config(id="c")))

@@ -115,7 +115,7 @@ async def test_facts_hold_the_addresses_of_tasks_ingress_and_standalone_containe
 
 
 @pytest.mark.parametrize(("answer", "kinds"), [("10.0.1.2", []), ("10.0.1.99", ["stale-name"])])
-async def test_a_name_may_lead_to_an_alias_on_a_network_that_is_not_diagnosed(
+async def test_a_name_may_resolve_to_an_alias_on_a_network_that_is_not_diagnosed(
     answer: str, kinds: list[str]
 ) -> None:
     back = a_network("shop_default", id="net-back")
@@ -148,7 +148,7 @@ async def test_only_the_leader_collects_reports() -> None:
         await diagnosed(fixture)
 
 
-async def test_a_follower_passes_the_leaders_diagnosis_on() -> None:
+async def test_a_follower_relays_the_leaders_diagnosis() -> None:
     manager = a_forwarding_manager(a_node("alpha", id="one"))
     behind = a_leader(manager)
     behind.reports.reports = [pb.NodeNetworkReport(node_id="one", error="it did not answer")]

@@ -108,7 +108,7 @@ def _report(node: str) -> pb.NodeNetworkReport:
     return of
 
 
-def test_the_node_without_tcp_to_any_other_is_told_about_checksum_offload(swarm: Swarm) -> None:
+def test_a_node_that_reaches_no_other_by_tcp_gets_a_checksum_offload_hint(swarm: Swarm) -> None:
     swarm.report("two").underlay_interface = "ens192"
     for one, other in permutations(NODES, 2):
         for probe in swarm.probes(one, other):
@@ -120,7 +120,7 @@ def test_the_node_without_tcp_to_any_other_is_told_about_checksum_offload(swarm:
     assert '"ethtool -K ens192 tx-checksum-ip-generic off" on two;' in found.advice
 
 
-def test_a_container_that_drops_tcp_from_its_own_node_too_is_no_sign_of_a_broken_path(swarm: Swarm) -> None:
+def test_a_container_that_also_drops_local_tcp_is_not_reported_as_a_broken_path(swarm: Swarm) -> None:
     for probe in swarm.probes("one", "two"):
         if probe.network_id == FRONT:
             probe.tcp_answered = False
@@ -174,7 +174,7 @@ def test_a_node_that_was_removed_meanwhile_is_left_out(swarm: Swarm) -> None:
     assert swarm.said() == []
 
 
-def test_a_node_without_overlays_is_a_note_with_the_reason(swarm: Swarm) -> None:
+def test_a_node_without_overlay_support_gets_a_note_with_the_reason(swarm: Swarm) -> None:
     report = swarm.report("two")
     report.Clear()
     report.without_overlays = "the daemon does not run as root"
@@ -204,7 +204,7 @@ def test_only_a_large_clock_offset_is_reported(swarm: Swarm, seconds: float, sai
     assert not said or found[0].text.endswith(said)
 
 
-def test_a_slow_answer_is_not_taken_for_a_wrong_clock(swarm: Swarm) -> None:
+def test_a_slow_response_is_not_mistaken_for_a_clock_offset(swarm: Swarm) -> None:
     swarm.reports["two"].answered.FromDatetime(NOW + timedelta(seconds=19))
     swarm.report("three").began.FromDatetime(NOW + timedelta(seconds=15))
     swarm.report("three").ended.FromDatetime(NOW + timedelta(seconds=16))
@@ -231,7 +231,7 @@ def test_a_fault_in_a_container_names_its_task(swarm: Swarm) -> None:
     assert swarm.said() == [f"service two {FRONT} in web.2: lost: 1"]
 
 
-def test_many_faults_of_a_kind_are_one_finding(swarm: Swarm) -> None:
+def test_many_faults_of_the_same_kind_are_merged_into_one_finding(swarm: Swarm) -> None:
     for number in range(9):
         swarm.report("two").faults.add(network_id=FRONT, kind="fdb", text=f"entry {number}")
 
@@ -297,7 +297,7 @@ def test_loss_of_only_overlay_packets_is_reported_as_a_blocked_udp_port(swarm: S
     assert "allow UDP port 4789 in both directions" in found.advice and "VMware" in found.advice
 
 
-def test_the_overlay_filter_is_named_only_if_it_drops_packets_while_a_path_is_cut(swarm: Swarm) -> None:
+def test_the_overlay_filter_is_blamed_only_if_it_drops_packets_on_a_broken_path(swarm: Swarm) -> None:
     swarm.reports["one"].report.filtered_frames = 3
     assert swarm.findings() == []
 
@@ -370,7 +370,7 @@ def test_a_node_that_cannot_encrypt_is_a_note_when_a_network_needs_it(swarm: Swa
     assert swarm.said() == ["no-encryption two * the kernel has no ESP"]
 
 
-def test_a_container_that_nobody_reaches_is_reported_once(swarm: Swarm) -> None:
+def test_a_container_unreachable_from_all_nodes_is_reported_once(swarm: Swarm) -> None:
     for node in ("one", "three"):
         for probe in (*swarm.probes(node, "two"), *swarm.probes("two", node)):
             probe.answered &= probe.network_id != FRONT
@@ -415,7 +415,7 @@ def test_a_path_that_loses_large_packets_is_blamed_on_the_narrower_interface(swa
     assert "com.docker.network.driver.mtu=1296" in found.advice
 
 
-def test_loss_of_large_packets_between_sound_interfaces_is_blamed_on_the_path_mtu(swarm: Swarm) -> None:
+def test_loss_of_large_packets_between_healthy_interfaces_is_blamed_on_the_path_mtu(swarm: Swarm) -> None:
     for probe in (*swarm.probes("one", "two"), *swarm.probes("two", "one")):
         probe.bytes_answered = 1386
 
@@ -515,7 +515,7 @@ def test_a_corrupted_report_does_not_crash_the_diagnosis(swarm: Swarm) -> None:
         find_faults(swarm.before, swarm.after, [FRONT], [hostile, swarm.reports["two"]])
 
 
-def test_a_subnet_that_overlaps_a_hosts_own_is_reported_for_that_host(swarm: Swarm) -> None:
+def test_a_subnet_that_overlaps_a_hosts_subnet_is_reported_for_that_host(swarm: Swarm) -> None:
     swarm.after.networks[FRONT].ipam_options.configs.add(subnet="10.0.0.0/24")
     swarm.nodes["one"].description.engine.subnets.append("10.0.0.128/25")
     swarm.nodes["two"].description.engine.subnets.append("10.0.1.0/24")

@@ -91,7 +91,7 @@ def test_the_ports_of_a_service_without_tasks_are_not_checked() -> None:
     assert not read_published(make_store(service).view)
 
 
-def test_a_range_of_ports_is_one_finding() -> None:
+def test_faults_on_a_port_range_are_merged_into_one_finding() -> None:
     service = a_service("ftp")
     node = pb.NodeNetworkReport(node_id="one", report=pb.NetworkReport(asked_ports=True))
     for number in (21, *range(100, 200)):

@@ -33,7 +33,7 @@ def leaf(certificate_pem: bytes) -> x509.Certificate:
 
 
 @pytest.mark.parametrize("role", [pb.NODE_ROLE_WORKER, pb.NODE_ROLE_MANAGER])
-async def test_the_token_decides_the_role(role: pb.NodeRole.ValueType) -> None:
+async def test_the_join_token_determines_the_nodes_role(role: pb.NodeRole.ValueType) -> None:
     fixture = await an_office()
     tokens = fixture.cluster.join_tokens
     token = tokens.manager if role == pb.NODE_ROLE_MANAGER else tokens.worker
@@ -61,7 +61,7 @@ async def test_a_node_below_the_clusters_feature_level_joins_as_a_worker_only() 
     await fixture.authority.issue(fixture.request(tokens.worker, feature_level=0), "10.0.0.2")
 
 
-async def test_the_certificate_lives_as_long_as_the_cluster_says() -> None:
+async def test_a_node_certificate_has_the_clusters_configured_lifetime() -> None:
     fixture = await an_office()
 
     response = await fixture.authority.issue(fixture.request(fixture.cluster.join_tokens.worker), "10.0.0.2")
@@ -69,7 +69,7 @@ async def test_the_certificate_lives_as_long_as_the_cluster_says() -> None:
     assert leaf(response.certificate_pem).not_valid_after_utc == NOW + timedelta(hours=2)
 
 
-async def test_a_joiner_may_name_its_address_and_availability() -> None:
+async def test_a_joining_node_may_set_its_address_and_availability() -> None:
     fixture = await an_office()
     request = fixture.request(
         fixture.cluster.join_tokens.worker,
@@ -86,7 +86,7 @@ async def test_a_joiner_may_name_its_address_and_availability() -> None:
     assert node.spec.availability == pb.NODE_AVAILABILITY_DRAIN
 
 
-async def test_a_join_that_is_repeated_with_its_key_makes_one_node() -> None:
+async def test_a_join_repeated_with_the_same_key_creates_one_node() -> None:
     fixture = await an_office()
     request = fixture.request(fixture.cluster.join_tokens.worker)
 
@@ -98,7 +98,7 @@ async def test_a_join_that_is_repeated_with_its_key_makes_one_node() -> None:
 
 
 @pytest.mark.parametrize("token", ["", "SWMTKN-1-made-up", "worker"])
-async def test_a_wrong_token_is_refused_without_being_shown(token: str) -> None:
+async def test_a_wrong_token_is_refused_and_not_echoed_in_the_error(token: str) -> None:
     fixture = await an_office()
 
     with pytest.raises(
@@ -130,7 +130,7 @@ async def test_a_rotated_token_is_refused() -> None:
         ({"availability": 9}, "invalid Availability: 9"),
     ],
 )
-async def test_a_nonsensical_request_makes_no_node(fields: dict[str, object], text: str) -> None:
+async def test_a_malformed_join_request_creates_no_node(fields: dict[str, object], text: str) -> None:
     fixture = await an_office()
     request = fixture.request(fixture.cluster.join_tokens.worker)
     for field, value in fields.items():
@@ -142,7 +142,7 @@ async def test_a_nonsensical_request_makes_no_node(fields: dict[str, object], te
     assert len(fixture.store.view.nodes) == 1
 
 
-async def test_a_follower_sends_joiners_to_the_leader() -> None:
+async def test_a_follower_redirects_joining_nodes_to_the_leader() -> None:
     fixture = await an_office()
     fixture.consensus.elect("two")
 
@@ -159,7 +159,7 @@ async def test_joining_is_unavailable_until_the_cluster_object_exists() -> None:
         await fixture.authority.issue(fixture.request("whatever"), "10.0.0.2")
 
 
-async def test_a_renewed_certificate_bears_the_role_that_the_node_should_have() -> None:
+async def test_a_renewed_certificate_has_the_nodes_desired_role() -> None:
     fixture = await an_office()
     node_id = await fixture.joined()
     promoted = pb.Node()
@@ -178,7 +178,7 @@ async def test_a_renewed_certificate_bears_the_role_that_the_node_should_have() 
     assert node.certified_role == pb.NODE_ROLE_MANAGER
 
 
-async def test_a_demoted_manager_is_certified_as_one_until_it_has_no_vote(
+async def test_a_demoted_manager_gets_a_manager_certificate_while_it_is_still_a_raft_voter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fixture = await an_office()
@@ -233,7 +233,7 @@ async def test_a_node_of_another_cluster_gets_no_certificate() -> None:
         await fixture.authority.renew(fixture.peer(node_id, "c2"), new_key_and_csr()[1])
 
 
-async def test_a_follower_renews_nothing() -> None:
+async def test_a_follower_does_not_renew_certificates() -> None:
     fixture = await an_office()
     fixture.consensus.elect(None)
 
@@ -297,7 +297,7 @@ async def test_a_join_replaces_only_entries_of_its_host_that_never_connected(fie
     assert ids(fixture) == ({later} if is_replaced else {earlier, later})
 
 
-async def test_a_worker_may_withdraw_only_before_its_first_session():
+async def test_a_worker_may_withdraw_its_join_only_before_its_first_session():
     fixture = await an_office()
     member = await fixture.joined()
     await set_fields(fixture, member, description=DESCRIBED)
@@ -311,7 +311,7 @@ async def test_a_worker_may_withdraw_only_before_its_first_session():
     assert ids(fixture) == {member}
 
 
-async def test_a_manager_may_withdraw_only_without_a_vote():
+async def test_a_manager_may_withdraw_its_join_only_if_it_is_not_a_raft_voter():
     fixture = await an_office()
     joiner = await fixture.joined(pb.NODE_ROLE_MANAGER)
     await set_fields(fixture, joiner, description=DESCRIBED)
@@ -349,7 +349,7 @@ async def test_a_repeated_join_gets_the_labels_of_a_restored_backup(first_join: 
     assert office.store.view.nodes.get(node_id).spec.labels == {"db": "yes"}
 
 
-async def test_only_one_of_two_joining_hosts_of_a_name_gets_the_labels_of_a_restored_backup() -> None:
+async def test_only_one_of_two_joining_hosts_with_the_same_name_gets_the_restored_labels() -> None:
     office = await an_office()
     await restore_with_labelled_host(office)
     await office.joined()

@@ -149,7 +149,7 @@ async def test_a_node_that_expired_while_the_swarm_ran_stays_refused(swarm: Swar
 
 
 @scenario
-async def test_a_clock_that_was_ahead_leaves_no_grace_behind(swarm: Swarm, worker: Identity) -> None:
+async def test_a_clock_that_was_ahead_leaves_no_renewal_grace_period(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
     await swarm.back_after(-400 * DAY)
 
@@ -159,7 +159,9 @@ async def test_a_clock_that_was_ahead_leaves_no_grace_behind(swarm: Swarm, worke
 
 
 @scenario
-async def test_the_grace_period_is_running_time_of_all_leaders(swarm: Swarm, worker: Identity) -> None:
+async def test_the_grace_period_counts_the_running_time_of_all_leaders(
+    swarm: Swarm, worker: Identity
+) -> None:
     for _ in range(3):
         await swarm.back_after(400 * DAY)
         await swarm.run(31 * MINUTE)
@@ -201,7 +203,7 @@ async def test_a_node_with_another_key_is_refused(swarm: Swarm, worker: Identity
 
 
 @scenario
-async def test_a_proof_holds_only_for_its_own_request(swarm: Swarm, worker: Identity) -> None:
+async def test_a_renewal_proof_is_valid_only_for_its_own_request(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
     proof = renewal_proof.prove(worker, new_key_and_csr()[1])
 
@@ -348,7 +350,7 @@ async def test_a_node_that_an_older_leader_marked_expired_renews_only_if_marked_
 
 
 @scenario
-async def test_validity_starts_with_the_roots_except_for_nodes_of_older_releases(
+async def test_validity_starts_when_the_roots_does_except_for_nodes_of_older_releases(
     swarm: Swarm, _: Identity
 ) -> None:
     swarm.skipped += 400 * DAY
@@ -361,7 +363,7 @@ async def test_validity_starts_with_the_roots_except_for_nodes_of_older_releases
 
 
 @scenario
-async def test_nothing_is_signed_before_the_root_is_valid(swarm: Swarm, worker: Identity) -> None:
+async def test_no_certificate_is_signed_before_the_root_is_valid(swarm: Swarm, worker: Identity) -> None:
     swarm.skipped -= 2 * DAY
 
     with pytest.raises(FailedPrecondition, match="set that clock"):

@@ -52,7 +52,9 @@ def recovered(*objects, hostnames=("a", "b", "c", "d")):
         ("db", "db,m1,m2,m3", "db"),
     ],
 )
-def test_a_host_replaces_the_node_of_its_name_or_else_the_next(hostnames, replaced, managers):
+def test_a_host_replaces_the_node_with_its_name_or_else_the_next_unmatched_node(
+    hostnames, replaced, managers
+):
     hosts = assign_hosts(former_nodes(), hostnames.split())
 
     assert [",".join(sorted(host.replaces.values())) or "-" for host in hosts] == replaced.split()
@@ -185,7 +187,7 @@ def test_no_task_gets_a_node_until_the_restore_releases_them():
     ("is_written", "policy", "is_awaited"),
     [(False, None, False), (False, {"command": "dump"}, False), (False, {}, True), (True, None, True)],
 )
-def test_a_project_s_folder_is_awaited_only_if_it_was_written_to_or_saved(is_written, policy, is_awaited):
+def test_a_project_folder_is_awaited_only_if_it_was_written_to_or_backed_up(is_written, policy, is_awaited):
     database, node = a_database(), a_node("web", id="id-web")
     database.spec.MergeFrom(pb.ServiceSpec(backup=policy))
     database.spec.task_template.container_spec.mounts[0].volume_options.labels[FOLDER_LABEL] = ""
@@ -233,7 +235,9 @@ def test_a_constraint_on_a_former_hostname_names_the_new_host():
         ("a b c d", "role==front", ["node.labels.role==front"]),
     ],
 )
-def test_constraints_name_hosts_only_if_no_host_has_kept_their_label(hostnames, constraint, rewritten):
+def test_constraints_are_rewritten_to_hostnames_only_if_no_host_has_kept_their_label(
+    hostnames, constraint, rewritten
+):
     roles = ("back", "back", "back", "front", "front")
     nodes = [a_node(f"n{i}", id=f"id-{i}", labels={"role": role}) for i, role in enumerate(roles)]
     service = a_service("web")

@@ -165,7 +165,7 @@ def with_container(**fields):
         ),
     ],
 )
-async def test_a_request_that_cannot_be_served_stores_nothing(request_, level, reason):
+async def test_a_refused_run_request_stores_nothing(request_, level, reason):
     swarm = Swarm(a_database(), level=level)
 
     with pytest.raises((InvalidArgument, NotFound, FailedPrecondition), match=reason):
@@ -219,7 +219,7 @@ async def test_a_command_that_cannot_be_run_exits_with_126_or_127(error, code):
     )
 
 
-async def test_the_number_of_runs_at_once_is_limited(monkeypatch):
+async def test_the_number_of_concurrent_runs_is_limited(monkeypatch):
     monkeypatch.setattr(runs, "RUNS_MAX", 1)
     swarm = Swarm(a_service("db"))
     first = await swarm.begin()
@@ -253,7 +253,7 @@ def test_the_leader_removes_run_tasks_without_a_connected_client():
     run_virtually(story)
 
 
-async def test_a_run_reserves_a_gpu_but_a_step_before_an_update_does_not():
+async def test_a_run_reserves_a_gpu_but_a_pre_start_step_does_not():
     service = a_database()
     service.spec.task_template.resources.reservations.generic_resources.add(
         discrete={"kind": "gpu", "value": 1}

@@ -66,7 +66,7 @@ async def removed(fixture, name="data", **fields):
     ]
 
 
-async def test_an_export_is_of_the_claimed_copy():
+async def test_an_export_reads_the_claimed_copy_of_a_volume():
     answers = [pb.VolumeAnswer(data=b"a"), pb.VolumeAnswer(data=b"b"), DONE]
     fixture = await claimed_on_a(answers=answers)
 
@@ -76,7 +76,7 @@ async def test_an_export_is_of_the_claimed_copy():
     assert fixture.agents.asked == [("a", pb.AgentCall(volume={"name": "data", "export": True}))]
 
 
-async def test_an_import_reaches_its_node_in_bounded_pieces_and_says_if_services_use_another_copy():
+async def test_an_import_is_sent_in_bounded_chunks_and_reports_if_services_use_another_copy():
     fixture = await claimed_on_a(answers=[pb.VolumeAnswer(), DONE])
 
     ready, done = await imported(fixture, bytes(CHUNK_BYTES_MAX) + b"a", b"b", node="b")
@@ -90,7 +90,7 @@ async def test_an_import_reaches_its_node_in_bounded_pieces_and_says_if_services
 
 
 @pytest.mark.parametrize(("node", "claims"), [("a", 0), ("c", 1)])
-async def test_a_volume_is_removed_with_its_own_claim(node, claims):
+async def test_removing_a_volume_also_removes_its_claim(node, claims):
     fixture = await claimed_on_a()
 
     assert await removed(fixture, node=node) == [DONE]

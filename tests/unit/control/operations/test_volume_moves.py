@@ -56,7 +56,7 @@ def in_use(service, state=pb.UPDATE_STATE_NONE, **fields):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-async def test_refused_move_changes_nothing(objects, nodes, reason):
+async def test_a_refused_move_changes_nothing(objects, nodes, reason):
     fixture = fixture_with(*objects)
     before = fixture.store.view.all_objects()
 
@@ -138,7 +138,9 @@ async def propose(fixture, nodes):
     ("image", "has_images", "asks"),
     [("db:1", False, True), ("db:1", True, False), (f"db:1@sha256:{'0' * 64}", False, False)],
 )
-async def test_a_move_asks_first_if_its_target_lacks_an_image_without_a_digest(image, has_images, asks):
+async def test_a_move_needs_confirmation_if_its_target_lacks_an_image_without_a_digest(
+    image, has_images, asks
+):
     service = a_database()
     service.spec.task_template.container_spec.image = image
     fixture = fixture_with(*in_use(service))
@@ -149,7 +151,7 @@ async def test_a_move_asks_first_if_its_target_lacks_an_image_without_a_digest(i
     assert ["node b does not have the image db:1" in text for text in response.warnings] == [True] * asks
 
 
-async def test_the_target_needs_room_for_all_volumes_together():
+async def test_the_move_target_needs_disk_space_for_all_volumes_together():
     fixture = fixture_with(*with_two_volumes())
     await fixture.control.claim_volume(pb.ClaimVolumeRequest(name="logs", node="a"))
 

@@ -95,7 +95,7 @@ async def test_init_options_set_certificate_expiry_task_history_and_heartbeat() 
     assert cluster.spec.dispatcher.heartbeat_period_ns == 7
 
 
-async def test_the_operators_settings_of_raft_locking_and_acme_replace_the_defaults() -> None:
+async def test_raft_autolock_and_acme_settings_given_at_init_replace_the_defaults() -> None:
     acme = pb.ACMEConfig(email="ops@example.com")
 
     usual = (await initialise(make_store())).spec
@@ -110,7 +110,7 @@ async def test_the_operators_settings_of_raft_locking_and_acme_replace_the_defau
         await initialise(make_store(), max_snapshots=1)
 
 
-async def test_a_new_cluster_has_the_address_plan_that_was_asked_for() -> None:
+async def test_a_new_cluster_has_the_requested_address_pool_settings() -> None:
     cluster = await initialise(
         make_store(), default_addr_pool=["10.20.0.0/16", "10.30.1.1/20"], subnet_size=26, data_path_port=7789
     )
@@ -135,7 +135,7 @@ async def test_a_new_cluster_has_the_address_plan_that_was_asked_for() -> None:
         ({"data_path_port": 4793}, "Datapath port 4793 is that of encrypted networks"),
     ],
 )
-async def test_an_address_plan_that_networks_cannot_use_is_refused(
+async def test_address_pool_settings_that_networks_cannot_use_are_refused(
     options: dict[str, object], text: str
 ) -> None:
     with pytest.raises(InvalidArgument, match=text):
@@ -198,7 +198,7 @@ async def test_get_cluster_omits_the_keys_of_encrypted_networks() -> None:
     assert not shown.HasField("overlay_keys")
 
 
-async def test_a_manager_without_a_cluster_object_says_to_wait() -> None:
+async def test_a_manager_without_a_cluster_object_tells_the_client_to_wait() -> None:
     with pytest.raises(Unavailable, match="does not know the cluster yet"):
         await got(make_fixture())
 
@@ -206,7 +206,7 @@ async def test_a_manager_without_a_cluster_object_says_to_wait() -> None:
 # ---- changes
 
 
-async def test_the_spec_is_changed_and_the_root_kept() -> None:
+async def test_a_cluster_update_changes_the_spec_and_keeps_the_root_ca() -> None:
     fixture = await a_swarm()
     cluster = await got(fixture)
     cluster.spec.orchestration.task_history_retention_limit = 2
@@ -280,7 +280,7 @@ async def test_a_cluster_update_that_changes_nothing_writes_nothing() -> None:
     assert response.index == fixture.store.applied_index == cluster.version.index
 
 
-async def test_the_cluster_keeps_its_name() -> None:
+async def test_the_cluster_cannot_be_renamed() -> None:
     with pytest.raises(InvalidArgument, match=r"^modification of cluster name is not allowed$"):
         await (await a_swarm()).control.update_cluster(
             pb.UpdateClusterRequest(spec=pb.ClusterSpec(name="other"))
@@ -303,7 +303,7 @@ async def unlock_key(fixture: ControlFixture) -> str:
     return (await fixture.control.get_unlock_key(pb.GetUnlockKeyRequest())).unlock_key
 
 
-async def test_autolock_has_a_key_from_when_it_is_turned_on_until_it_is_turned_off() -> None:
+async def test_an_unlock_key_exists_only_while_autolock_is_on() -> None:
     fixture = await a_swarm()
 
     before = await unlock_key(fixture)
@@ -336,7 +336,7 @@ async def test_rotating_the_unlock_key_keeps_the_spec_and_the_join_tokens() -> N
     assert (after.spec, after.join_tokens) == (before.spec, before.join_tokens)
 
 
-async def test_there_is_no_key_to_rotate_without_autolock() -> None:
+async def test_the_unlock_key_cannot_be_rotated_without_autolock() -> None:
     fixture = await a_swarm()
     await fixture.control.update_cluster(pb.UpdateClusterRequest(version=1, rotate_unlock_key=True))
 
@@ -400,7 +400,7 @@ async def test_the_notification_error_is_cleared_only_when_the_url_changes():
     ],
     ids=lambda url: url[:20],
 )
-async def test_a_url_that_cannot_be_posted_to_is_refused(url):
+async def test_an_invalid_notification_url_is_refused(url):
     with pytest.raises(InvalidArgument, match="invalid URL for --notify"):
         await changed(a_current_swarm(), notify_url=url)
 
@@ -424,12 +424,12 @@ async def test_new_backup_settings_queue_a_backup_at_once():
         ({"ca_config": {"external_cas": [{"url": "https://ca.test"}]}}, "external CAs are not implemented"),
     ],
 )
-async def test_a_setting_that_would_not_be_carried_out_is_refused(settings, reason):
+async def test_a_cluster_setting_that_would_have_no_effect_is_refused(settings, reason):
     with pytest.raises(InvalidArgument, match=reason):
         await changed(a_current_swarm(), settings)
 
 
-async def test_the_login_for_the_routers_image_goes_to_no_other_registry():
+async def test_the_login_for_the_router_image_is_not_reused_for_another_registry():
     fixture = a_current_swarm()
     await changed(fixture, {"router": {"image": "one.test/traefik:3"}}, router_pull_auth=b"login")
 
@@ -439,7 +439,7 @@ async def test_the_login_for_the_routers_image_goes_to_no_other_registry():
     assert (await changed(fixture, {"router": {"image": "two.test/traefik:3.1"}})).router_pull_auth == b""
 
 
-async def test_no_reader_of_the_cluster_gets_its_credentials():
+async def test_no_cluster_read_returns_the_clusters_credentials():
     hidden = {
         "router_pull_auth": b"hunter2",
         "unlock_key": b"hunter2",

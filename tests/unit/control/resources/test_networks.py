@@ -44,7 +44,7 @@ async def names(fixture: ControlFixture, **filters: str) -> list[str]:
     return [network.spec.name for network in response.networks]
 
 
-async def test_a_network_is_an_overlay_of_the_swarm_unless_asked_otherwise() -> None:
+async def test_a_network_is_a_swarm_scoped_overlay_by_default() -> None:
     fixture = make_fixture()
 
     network = await create(fixture, a_network_spec(labels={"tier": "one"}))
@@ -78,7 +78,7 @@ async def test_the_encrypted_option_is_refused_on_ingress() -> None:
         await create(fixture, spec)
 
 
-async def test_a_create_that_is_repeated_makes_one_network() -> None:
+async def test_a_retried_create_request_creates_one_network() -> None:
     fixture = make_fixture()
 
     first = await create(fixture, a_network_spec(), operation_id="once")
@@ -88,7 +88,7 @@ async def test_a_create_that_is_repeated_makes_one_network() -> None:
     assert len(fixture.store.view.networks) == 1
 
 
-async def test_a_taken_name_is_refused() -> None:
+async def test_a_duplicate_network_name_is_refused() -> None:
     fixture = make_fixture(a_network("front"))
 
     with pytest.raises(AlreadyExists, match=r"^network with name front already exists$"):
@@ -147,7 +147,7 @@ async def test_unknown_drivers_and_a_second_host_network_are_refused() -> None:
         ("", "10.0.9.0/28", "", "needs a subnet"),
     ],
 )
-async def test_malformed_address_plans_are_refused(
+async def test_malformed_ipam_configurations_are_refused(
     subnet: str, ip_range: str, gateway: str, text: str
 ) -> None:
     spec = a_network_spec()
@@ -245,7 +245,7 @@ async def test_an_ingress_network_is_neither_attachable_nor_a_bridge() -> None:
         await create(fixture, a_network_spec(ingress=True, driver_configuration=pb.Driver(name="bridge")))
 
 
-async def test_a_network_is_found_by_name_id_and_the_beginning_of_its_id() -> None:
+async def test_a_network_is_found_by_name_id_and_id_prefix() -> None:
     network = a_network("front")
     network.next_places.append(7)
     fixture = make_fixture(network)
@@ -258,7 +258,7 @@ async def test_a_network_is_found_by_name_id_and_the_beginning_of_its_id() -> No
         await fixture.control.get_network(pb.GetNetworkRequest(reference="back"))
 
 
-async def test_lists_are_narrowed_by_dockers_filters() -> None:
+async def test_network_lists_support_dockers_filters() -> None:
     host = a_network("host", scope="local", labels={PREDEFINED_LABEL: "true"})
     host.spec.driver_configuration.name = "host"
     front = a_network("web-front", scope="swarm", labels={"tier": "one"})
@@ -308,7 +308,7 @@ async def test_predefined_networks_cannot_be_removed() -> None:
         await remove(fixture, "host")
 
 
-async def test_the_ingress_network_stays_while_a_port_is_published_and_its_removal_is_remembered() -> None:
+async def test_ingress_cannot_be_removed_while_a_port_is_published_and_its_removal_is_recorded() -> None:
     published = pb.EndpointSpec(ports=[pb.PortConfig(target_port=80)])
     service = a_service("web", endpoint_spec=published)
     ingress = a_network("ingress", ingress=True)
@@ -415,6 +415,8 @@ async def test_a_macvlan_network_warns_if_tasks_could_get_duplicate_addresses(
         ({"ipam_options": {"configs": [{}] * (CONFIGS_MAX + 1)}}, f"more than {CONFIGS_MAX} subnets"),
     ],
 )
-async def test_a_setting_that_no_overlay_could_have_is_refused(fields: dict[str, object], error: str) -> None:
+async def test_a_setting_that_is_invalid_for_an_overlay_network_is_refused(
+    fields: dict[str, object], error: str
+) -> None:
     with pytest.raises((InvalidArgument, PermissionDenied), match=error):
         await create(make_fixture(), a_network_spec(**fields))  # type: ignore[arg-type]

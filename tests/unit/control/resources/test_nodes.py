@@ -311,12 +311,12 @@ async def test_a_manager_is_not_removed_even_by_force() -> None:
         await fixture.control.remove_node(pb.RemoveNodeRequest(node_id="two", force=True))
 
 
-async def test_an_unknown_node_is_not_removed() -> None:
+async def test_removing_an_unknown_node_fails() -> None:
     with pytest.raises(NotFound, match=r"^node two not found$"):
         await make_fixture().control.remove_node(pb.RemoveNodeRequest(node_id="two"))
 
 
-async def test_a_removal_that_is_repeated_gets_the_same_answer() -> None:
+async def test_a_retried_node_removal_gets_the_same_response() -> None:
     fixture = make_fixture(a_node("two", id="two", state=pb.NODE_STATE_DOWN))
     request = pb.RemoveNodeRequest(operation_id="once", node_id="two")
 

@@ -36,7 +36,7 @@ def login_of(fixture, service):
     return fixture.store.view.services.get(service.id).spec.task_template.container_spec.pull_auth
 
 
-async def test_changes_make_revisions_but_scaling_and_credentials_do_not():
+async def test_spec_changes_create_revisions_but_scaling_and_new_credentials_do_not():
     fixture = a_fixture(a_network("front"))
     service = await created(fixture, a_spec())
     service = await updated(fixture, service, scaled(service, 5))
@@ -130,7 +130,7 @@ async def test_an_update_keeps_the_login_only_for_the_same_registry_and_warns_ot
     assert any("--with-registry-auth" in warning for warning in response.warnings) == (not login)
 
 
-async def test_an_update_back_to_a_former_registry_gets_the_login_for_that_one():
+async def test_an_update_back_to_a_former_registry_reuses_that_registrys_login():
     fixture = a_fixture()
     service = await created(fixture, with_login(a_spec(image="one.test/web:1"), b"one"))
     service = await updated(fixture, service, with_login(a_spec(image="two.test/web:2"), b"two"))
@@ -210,7 +210,7 @@ async def test_revisions_are_deleted_with_their_service():
     assert fixture.store.view.history.service_ids() == [services[1].id]
 
 
-async def test_the_history_is_refused_while_there_are_older_managers():
+async def test_the_revision_history_is_unavailable_while_there_are_older_managers():
     fixture = a_fixture(level=2)
     service = await created(fixture, a_spec())
 

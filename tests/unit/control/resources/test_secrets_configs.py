@@ -43,7 +43,7 @@ async def test_a_created_object_is_stored_with_its_data_and_labels(kind: str) ->
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_create_that_is_repeated_makes_one_object_and_gets_the_same_answer(kind: str) -> None:
+async def test_a_retried_create_request_creates_one_object_and_gets_the_same_response(kind: str) -> None:
     fixture = make_fixture()
 
     first = await send_request(fixture, "create", kind, operation_id="once", spec=spec(kind))
@@ -54,7 +54,7 @@ async def test_a_create_that_is_repeated_makes_one_object_and_gets_the_same_answ
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_taken_name_is_refused(kind: str) -> None:
+async def test_a_duplicate_name_is_refused(kind: str) -> None:
     fixture = make_fixture()
     await send_request(fixture, "create", kind, spec=spec(kind))
 
@@ -102,7 +102,7 @@ async def test_data_of_the_maximum_size_is_accepted(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("size", [0, None])
-async def test_no_data_and_too_much_data_are_refused(kind: str, size: int | None) -> None:
+async def test_empty_data_and_oversized_data_are_refused(kind: str, size: int | None) -> None:
     data = bytes(BYTES_END[kind] if size is None else size)
 
     with pytest.raises(
@@ -111,7 +111,7 @@ async def test_no_data_and_too_much_data_are_refused(kind: str, size: int | None
         await send_request(make_fixture(), "create", kind, spec=spec(kind, data=data))
 
 
-async def test_a_secret_of_a_driver_is_refused() -> None:
+async def test_a_secret_with_an_external_driver_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="secrets have no drivers"):
         await send_request(
             make_fixture(), "create", "secret", spec=spec("secret", driver=pb.Driver(name="vault"))
@@ -150,7 +150,7 @@ async def test_a_config_is_read_with_its_data_and_listed_without() -> None:
     assert [found.spec.data for found in stored(fixture, "config")] == [b"text"]
 
 
-async def test_lists_are_narrowed_by_id_name_and_label() -> None:
+async def test_lists_are_filtered_by_id_name_and_label() -> None:
     fixture = make_fixture(a_config("front", labels={"a": "1"}), a_config("back", labels={"a": "2"}))
 
     async def names(key: str, value: str) -> list[str]:
@@ -265,7 +265,9 @@ async def test_a_job_gets_a_rotated_secret_without_running_again() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_rollback_goes_back_to_the_old_data_and_the_next_update_forward_again(kind: str) -> None:
+async def test_a_rollback_restores_the_old_data_and_the_next_update_applies_the_new_data_again(
+    kind: str,
+) -> None:
     held = held_of(kind)
     fixture = make_fixture(held, using(kind, "web", held))
     await update(fixture, kind, data=b"new")
@@ -326,7 +328,7 @@ async def test_updating_labels_keeps_the_object_id_and_changes_no_service(kind: 
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_the_same_data_changes_nothing(kind: str) -> None:
+async def test_an_update_with_unchanged_data_changes_nothing(kind: str) -> None:
     held = held_of(kind)
     fixture = make_fixture(held, using(kind, "web", held))
     index = fixture.store.applied_index
@@ -338,7 +340,7 @@ async def test_the_same_data_changes_nothing(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_update_that_is_repeated_makes_one_version(kind: str) -> None:
+async def test_a_retried_update_creates_one_version(kind: str) -> None:
     held = held_of(kind)
     fixture = make_fixture(held)
     version = stored(fixture, kind)[0].version.index
@@ -413,7 +415,7 @@ async def test_a_template_driver_that_no_node_has_is_refused(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_object_is_not_renamed(kind: str) -> None:
+async def test_a_secret_or_config_cannot_be_renamed(kind: str) -> None:
     held = held_of(kind)
     fixture = make_fixture(held)
     version = stored(fixture, kind)[0].version.index

@@ -61,7 +61,7 @@ CONFLICTS = {
 
 
 @pytest.mark.parametrize(("spec", "others", "refusal"), CONFLICTS.values(), ids=CONFLICTS)
-def test_a_conflict_is_refused_only_where_it_is_new(spec, others, refusal):
+def test_a_conflict_is_refused_only_if_the_request_introduces_it(spec, others, refusal):
     plain, conflicting = pb.Service(id="web", spec=a_spec()), pb.Service(id="web", spec=spec)
     changed = deepcopy(spec)
     changed.mode.replicated.replicas = 2
@@ -80,7 +80,7 @@ def test_a_conflict_is_refused_only_where_it_is_new(spec, others, refusal):
     assert admit(view, conflicting, NewData(changed), CHECKS, NOW).spec == changed
 
 
-def test_a_stored_conflict_hides_no_new_one():
+def test_an_existing_conflict_does_not_hide_a_new_conflict():
     service, other = pb.Service(id="web", spec=with_port("web", 8080)), with_port("other", 8080)
     service.spec.mode.replicated.replicas = 1
     other.endpoint_spec.ports.add(published_port=9090, target_port=90)

@@ -33,9 +33,7 @@ def starting_first(target, *, read_only=False, backup=None, **container):
         ("/data", {"args": ["redis-cli"]}, False),
     ],
 )
-def test_start_first_gets_a_warning_only_for_a_database_and_only_when_it_is_new(
-    target, settings, is_database
-):
+def test_start_first_gets_a_warning_only_when_it_is_newly_set_on_a_database(target, settings, is_database):
     spec = starting_first(target, **settings)
 
     assert bool(order_warnings(Tables(), spec, None)) is is_database

@@ -71,7 +71,7 @@ async def test_an_update_that_changes_the_options_of_a_volume_warns() -> None:
     assert warning.startswith("the options of volume data changed")
 
 
-async def test_a_tmpfs_option_that_no_engine_takes_is_refused() -> None:
+async def test_a_tmpfs_option_that_no_engine_accepts_is_refused() -> None:
     spec = a_spec()
     mount = spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_TMPFS, target="/tmp")
     mount.tmpfs_options.options.add(words=["exec,suid"])
@@ -104,7 +104,7 @@ async def test_a_created_service_is_stored_with_its_defaults() -> None:
     assert service.version.index == response.index == fixture.store.applied_index
 
 
-async def test_a_create_that_is_repeated_makes_one_service_and_gets_the_same_answer() -> None:
+async def test_a_retried_create_request_creates_one_service_and_gets_the_same_response() -> None:
     fixture = make_fixture()
     request = pb.CreateServiceRequest(operation_id="once", spec=a_spec())
 
@@ -127,7 +127,7 @@ async def test_a_create_repeated_after_the_removal_does_not_bring_the_service_ba
     assert not len(fixture.store.view.services)
 
 
-async def test_creates_of_one_operation_at_the_same_time_make_one_service() -> None:
+async def test_concurrent_creates_with_the_same_operation_id_create_one_service() -> None:
     fixture = make_fixture()
     request = pb.CreateServiceRequest(operation_id="once", spec=a_spec())
 
@@ -137,7 +137,7 @@ async def test_creates_of_one_operation_at_the_same_time_make_one_service() -> N
     assert len(fixture.store.view.services) == 1
 
 
-async def test_a_taken_name_is_refused_in_dockers_words() -> None:
+async def test_a_duplicate_service_name_is_refused_with_dockers_message() -> None:
     fixture = make_fixture()
     await created(fixture, a_spec("web"))
 
@@ -147,7 +147,7 @@ async def test_a_taken_name_is_refused_in_dockers_words() -> None:
         await created(fixture, a_spec("web"))
 
 
-async def test_a_service_without_a_name_gets_one() -> None:
+async def test_a_service_without_a_name_gets_a_generated_name() -> None:
     fixture = make_fixture()
 
     service = await created(fixture, a_spec(name=""))
@@ -198,7 +198,7 @@ async def test_a_refusal_is_confirmed_against_the_clusters_newest_state() -> Non
 # ---- ports
 
 
-async def test_a_port_that_another_service_has_is_refused() -> None:
+async def test_a_port_that_another_service_publishes_is_refused() -> None:
     fixture = make_fixture()
     web = await created(fixture, with_port("web", 8080))
 
@@ -241,7 +241,7 @@ async def test_a_dynamically_assigned_port_cannot_be_published_by_another_servic
         await created(fixture, with_port("api", 30000))
 
 
-async def test_a_port_that_an_update_has_just_given_up_is_free() -> None:
+async def test_a_port_that_an_update_has_just_released_can_be_published() -> None:
     web = a_service("web")
     web.spec.endpoint_spec.ports.add(target_port=80, published_port=81)
     web.endpoint.ports.add(target_port=80, published_port=80)
@@ -249,7 +249,7 @@ async def test_a_port_that_an_update_has_just_given_up_is_free() -> None:
     assert await created(make_fixture(web), with_port("api", 80))
 
 
-async def test_the_clusters_own_ports_are_refused() -> None:
+async def test_publishing_a_port_that_the_cluster_itself_uses_is_refused() -> None:
     manager = pb.Node(id="n1", description=pb.NodeDescription(hostname="alpha"))
     manager.manager_status.addr = "192.0.2.1:2377"
     fixture = make_fixture(manager, pb.Cluster(id="c1", data_path_port=7789))
@@ -280,7 +280,7 @@ async def test_a_service_of_an_earlier_release_keeps_the_alternate_port_of_the_m
 # ---- what a service refers to
 
 
-async def test_a_network_may_be_named_and_is_stored_by_id() -> None:
+async def test_a_network_referenced_by_name_is_stored_by_id() -> None:
     front = a_network("front")
     fixture = make_fixture(front)
     spec = a_spec(networks=[pb.NetworkAttachmentConfig(target="front", aliases=["www"])])
@@ -336,7 +336,7 @@ async def test_secrets_and_configs_must_exist_under_their_name() -> None:
 # ---- remove
 
 
-async def test_a_removed_service_is_gone_and_removing_it_again_says_so() -> None:
+async def test_a_removed_service_is_deleted_and_a_second_removal_is_not_found() -> None:
     fixture = make_fixture()
     await created(fixture, a_spec())
 
@@ -346,7 +346,7 @@ async def test_a_removed_service_is_gone_and_removing_it_again_says_so() -> None
         await fixture.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
 
 
-async def test_a_removal_that_is_repeated_gets_the_same_answer() -> None:
+async def test_a_retried_service_removal_gets_the_same_response() -> None:
     fixture = make_fixture()
     await created(fixture, a_spec())
     request = pb.RemoveServiceRequest(operation_id="once", service_id="web")

@@ -31,7 +31,7 @@ async def refusal(spec: pb.ServiceSpec) -> str:
     return caught.value.message
 
 
-async def test_a_job_runs_one_task_to_one_completion_unless_told_otherwise() -> None:
+async def test_a_job_defaults_to_one_task_and_one_completion() -> None:
     job = (await created(make_fixture(), a_job_spec())).spec.mode.replicated_job
     three = (await created(make_fixture(), a_job_spec(max_concurrent=3))).spec.mode.replicated_job
 
@@ -39,7 +39,7 @@ async def test_a_job_runs_one_task_to_one_completion_unless_told_otherwise() -> 
     assert (three.max_concurrent, three.total_completions) == (3, 3)
 
 
-async def test_a_job_begins_when_it_is_created_and_anew_with_every_change() -> None:
+async def test_a_job_runs_when_it_is_created_and_again_after_every_change() -> None:
     fixture = make_fixture()
     job = await created(fixture, a_job_spec())
     assert job.job_status.last_execution.ToDatetime(tzinfo=UTC) == NOW
@@ -111,7 +111,7 @@ async def test_a_job_may_not_have_an_update_config() -> None:
     assert await refusal(spec) == "Jobs may not have an update config"
 
 
-async def test_a_service_does_not_become_a_job() -> None:
+async def test_a_service_cannot_be_changed_into_a_job() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec("job"))
 
@@ -158,7 +158,7 @@ async def status_of(fixture: ControlFixture) -> tuple[int, int, int]:
     return status.running_tasks, status.desired_tasks, status.completed_tasks
 
 
-async def test_the_status_counts_the_newest_run() -> None:
+async def test_a_jobs_status_counts_the_tasks_of_its_newest_run() -> None:
     job = a_job("job", 5, concurrent=2)
     job.job_status.job_iteration.index = 2
     before, now = pb.Version(index=1), pb.Version(index=2)

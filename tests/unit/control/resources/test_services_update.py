@@ -68,7 +68,7 @@ async def test_negative_generic_resources_are_refused_but_a_service_that_has_the
         await updated(fixture, web, spec)
 
 
-async def test_of_two_writers_from_the_same_version_one_is_refused() -> None:
+async def test_one_of_two_updates_based_on_the_same_version_is_refused() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
     requests = [
@@ -115,7 +115,7 @@ async def note_progress(fixture: ControlFixture, service_id: str) -> None:
     await fixture.store.update(note)
 
 
-async def test_an_update_that_is_repeated_is_done_once() -> None:
+async def test_a_retried_update_is_applied_once() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
     request = pb.UpdateServiceRequest(
@@ -193,7 +193,7 @@ async def test_scaling_clears_the_status_of_a_completed_update() -> None:
     assert not (await updated(fixture, web, scaled(web, 5))).HasField("update_status")
 
 
-async def test_scaling_does_not_disturb_an_update_and_a_new_template_begins_another() -> None:
+async def test_scaling_keeps_the_running_update_and_a_new_template_starts_a_new_update() -> None:
     web = a_service("web")
     web.update_status.state = pb.UPDATE_STATE_UPDATING
     fixture = make_fixture(web)
@@ -295,7 +295,7 @@ def in_state(service: pb.Service, state: pb.UpdateState.ValueType) -> pb.Service
     return changed
 
 
-async def test_there_is_nothing_to_roll_back_to_before_the_first_update() -> None:
+async def test_a_rollback_before_the_first_update_is_refused() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
 
@@ -303,7 +303,7 @@ async def test_there_is_nothing_to_roll_back_to_before_the_first_update() -> Non
         await updated(fixture, web, web.spec, rollback="previous")
 
 
-async def test_asking_to_rebalance_changes_nothing_else() -> None:
+async def test_a_rebalance_request_changes_nothing_else_in_the_service() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
 
@@ -329,7 +329,7 @@ async def test_manual_scaling_is_refused_while_autoscaling_is_on() -> None:
     assert after.spec.mode.replicated.replicas == 5
 
 
-async def test_an_unknown_rollback_is_refused() -> None:
+async def test_an_unknown_rollback_value_is_refused() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
 
@@ -379,7 +379,7 @@ async def test_an_update_may_keep_the_services_own_port() -> None:
     assert [p.published_port for p in after.spec.endpoint_spec.ports] == [8080, 8443]
 
 
-async def test_an_update_may_not_take_anothers_port() -> None:
+async def test_an_update_may_not_take_another_services_port() -> None:
     fixture = make_fixture()
     await created(fixture, with_port("web", 8080))
     api = await created(fixture, with_port("api", 8081))

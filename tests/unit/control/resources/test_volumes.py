@@ -131,7 +131,7 @@ async def test_volume_of_a_running_pinned_task_is_not_released():
     assert (await listed(fixture))[0] == ("data", "a", True, True, ["db"])
 
 
-async def test_claim_and_release_are_events():
+async def test_claiming_and_releasing_a_volume_emit_events():
     fixture = fixture_with()
     with fixture.store.watching(is_event) as watcher:
         await claim(fixture, "a")
@@ -146,7 +146,7 @@ async def test_claim_and_release_are_events():
         await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
 
 
-async def test_task_that_leaves_its_sticky_volume_is_an_event():
+async def test_a_task_that_leaves_its_sticky_volume_emits_an_event():
     service = a_database(sticky_volumes=True)
     task = a_task(service, state=pb.TASK_STATE_PENDING)
     fixture = fixture_with(service, task)

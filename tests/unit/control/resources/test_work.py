@@ -97,7 +97,7 @@ async def test_the_command_that_started_later_wins_whichever_registers_first():
     await swarm.control.begin_work(third)
 
 
-async def test_a_record_from_a_clock_that_was_ahead_blocks_nobody():
+async def test_a_command_record_from_a_clock_that_was_ahead_blocks_no_other_command():
     swarm = Swarm()
     await swarm.begin()
     swarm.wait(-3600)
@@ -182,7 +182,7 @@ def test_an_upgrade_label_left_by_an_older_client_is_listed_as_unfinished():
     assert swarm.advice() == ["swarmlet node upgrade old"]
 
 
-async def test_records_are_bounded_and_finished_ones_make_room_first(monkeypatch):
+async def test_command_records_are_bounded_and_finished_ones_are_evicted_first(monkeypatch):
     monkeypatch.setattr(records, "RECORDS_MAX", 2)
     swarm = Swarm()
     await swarm.begin("a")

@@ -56,7 +56,7 @@ def stored(fixture: ControlFixture) -> pb.Cluster:
     return cluster
 
 
-async def test_a_forced_rotation_leads_to_a_fresh_root_and_leaves_the_tokens_alone() -> None:
+async def test_a_forced_rotation_creates_a_new_root_and_keeps_the_join_tokens() -> None:
     fixture = await a_swarm()
     before = stored(fixture)
 
@@ -74,7 +74,7 @@ async def test_a_forced_rotation_leads_to_a_fresh_root_and_leaves_the_tokens_alo
     assert rotation.private_key_pem not in response.SerializeToString()
 
 
-async def test_an_update_of_something_else_neither_begins_nor_disturbs_a_rotation() -> None:
+async def test_an_unrelated_cluster_update_neither_starts_nor_affects_a_rotation() -> None:
     fixture = await a_swarm()
     await update(fixture)
     assert not stored(fixture).root_ca.HasField("rotation")
@@ -87,7 +87,7 @@ async def test_an_update_of_something_else_neither_begins_nor_disturbs_a_rotatio
     assert stored(fixture).spec.ca_config.node_cert_expiry_ns == 5 * 3600 * 10**9
 
 
-async def test_the_users_root_is_rotated_to_and_its_key_kept_out_of_the_spec() -> None:
+async def test_a_rotation_to_a_user_supplied_root_keeps_its_key_out_of_the_spec() -> None:
     fixture = await a_swarm()
 
     response = await update(fixture, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
@@ -139,7 +139,7 @@ async def test_rotating_to_the_current_root_cancels_the_rotation() -> None:
         ("rubbish", OWN_KEY, "not valid PEM"),
     ],
 )
-async def test_a_root_that_cannot_be_used_changes_nothing(certificate: str, key: str, text: str) -> None:
+async def test_a_rotation_to_an_unusable_root_changes_nothing(certificate: str, key: str, text: str) -> None:
     fixture = await a_swarm()
     before = stored(fixture)
 

@@ -76,7 +76,7 @@ def names(fixture: ControlFixture) -> list[str]:
 # ---- who does it
 
 
-async def test_the_leader_does_its_own_writes() -> None:
+async def test_the_leader_handles_writes_locally() -> None:
     manager = a_forwarding_manager(leader="one")
 
     await manager.create()
@@ -151,7 +151,7 @@ async def test_without_a_leader_a_write_waits_for_one() -> None:
     assert names(leader) == ["web"]
 
 
-async def test_a_manager_that_becomes_leader_itself_does_the_write() -> None:
+async def test_a_manager_that_becomes_leader_handles_the_waiting_write_locally() -> None:
     manager = a_forwarding_manager(leader=None)
     writing = asyncio.create_task(manager.create())
     await asyncio.sleep(0)
@@ -165,7 +165,7 @@ async def test_a_manager_that_becomes_leader_itself_does_the_write() -> None:
 @pytest.mark.parametrize(
     "error", [NotLeader("three:2377"), Unavailable("busy"), UnknownOutcome("the leader was lost")]
 )
-async def test_a_write_is_repeated_with_its_operation_id_until_it_is_done(error: SwarmletError) -> None:
+async def test_a_write_is_retried_with_the_same_operation_id_until_it_succeeds(error: SwarmletError) -> None:
     manager = a_forwarding_manager()
     leader = a_leader(manager)
     script = Scripted(leader, failing(error), failing(error))
@@ -190,7 +190,7 @@ async def test_the_callers_own_operation_id_is_used() -> None:
     assert script.operations == ["mine", "mine"]
 
 
-async def test_a_write_of_which_only_the_answer_was_lost_is_done_once() -> None:
+async def test_a_write_whose_response_was_lost_is_applied_once() -> None:
     manager = a_forwarding_manager()
     leader = a_leader(manager)
     manager.others["two"] = InProcessStub(
@@ -327,7 +327,7 @@ async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done
     assert response.index == successor.store.applied_index
 
 
-async def test_an_answer_lost_on_the_wire_does_not_make_a_second_service() -> None:
+async def test_a_response_lost_on_the_network_does_not_create_a_second_service() -> None:
     manager = a_forwarding_manager()
     leader = make_fixture(consensus=FakeConsensus("two", MEMBERS))
     script = Scripted(leader, failing(UnknownOutcome("lost")), after=True)
@@ -366,7 +366,7 @@ async def test_the_leader_collects_logs_itself() -> None:
     assert await lines(a_forwarding_manager(a_service("web"), leader="one")) == [b"first", b"second"]
 
 
-async def test_a_follower_passes_the_leaders_logs_on() -> None:
+async def test_a_follower_relays_the_leaders_log_stream() -> None:
     manager = a_forwarding_manager()
     leader = make_fixture(a_service("web"), consensus=FakeConsensus("two", MEMBERS))
     async with serving(leader.control) as two, grpc.aio.insecure_channel(two) as channel:
@@ -430,7 +430,7 @@ async def test_a_refused_retry_says_if_the_first_attempt_may_have_been_carried_o
     assert ("may have carried" in caught.value.message) is may_be_done
 
 
-async def test_logs_of_something_unknown_are_refused_at_once() -> None:
+async def test_logs_of_an_unknown_task_or_service_are_refused_immediately() -> None:
     with pytest.raises(NotFound, match=r"^no such task or service: web$"):
         await lines(a_forwarding_manager(leader="one"))
 

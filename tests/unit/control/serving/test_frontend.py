@@ -38,7 +38,7 @@ def without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("without_pauses")
-async def test_logs_of_a_quiet_service_are_followed_to_the_next_leader(
+async def test_following_a_quiet_services_logs_continues_on_the_next_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     control = Leaders((300, "first"), (20, ""), (20, ""), (300, ""), (1, "last"))

@@ -59,7 +59,7 @@ class Failing(ControlInterface):
         return fail
 
 
-def test_the_operations_are_the_rpcs_of_the_service() -> None:
+def test_the_list_of_operations_matches_the_rpcs_of_the_grpc_service() -> None:
     service = control_pb2.DESCRIPTOR.services_by_name["Control"]
 
     assert {
@@ -76,7 +76,7 @@ def test_the_operations_are_the_rpcs_of_the_service() -> None:
     }
 
 
-def test_control_has_a_method_of_its_own_for_every_operation() -> None:
+def test_the_control_class_implements_every_operation() -> None:
     control = make_fixture().control
 
     for operation in OPERATIONS:
@@ -138,7 +138,7 @@ class Endless(NotManagerControl):
             self.left.set()
 
 
-async def test_a_stream_ends_at_the_server_when_its_reader_leaves() -> None:
+async def test_a_stream_ends_on_the_server_when_its_client_disconnects() -> None:
     control = Endless()
 
     async with connected(control) as stub:
@@ -160,7 +160,7 @@ async def test_a_stream_ends_at_the_server_when_its_reader_leaves() -> None:
         UnknownOutcome("perhaps"),
     ],
 )
-async def test_an_error_arrives_as_it_was_raised(error: SwarmletError) -> None:
+async def test_an_error_reaches_the_client_unchanged(error: SwarmletError) -> None:
     async with connected(Failing(error)) as stub:
         with pytest.raises(type(error)) as unary:
             await call(stub.GetCluster, pb.GetClusterRequest())
@@ -263,7 +263,7 @@ async def test_a_stream_whose_channel_is_closed_raises_connection_lost() -> None
             await anext(responses)
 
 
-async def test_no_answer_in_time_is_an_unknown_outcome() -> None:
+async def test_a_call_that_times_out_has_an_unknown_outcome() -> None:
     async with connected(Hanging()) as stub:
         with pytest.raises(UnknownOutcome):
             await call(stub.GetCluster, pb.GetClusterRequest(), timeout=0.05)

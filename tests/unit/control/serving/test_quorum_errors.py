@@ -62,7 +62,7 @@ def test_the_error_names_the_cause_of_a_peers_refusal_and_the_local_time(cause, 
         ("abc", "b", "the others are enough to elect a leader"),
     ],
 )
-def test_the_error_says_how_many_managers_have_to_come_back_and_where_to_force_it(members, lost, remedy):
+def test_the_error_says_how_many_managers_must_return_and_where_to_force_a_new_cluster(members, lost, remedy):
     raft = alone(members, "")
     raft.lost = dict.fromkeys(lost, 20.0)
 

@@ -57,7 +57,7 @@ async def test_a_second_replica_is_refused_unless_single_writer_is_false(databas
     await updated(fixture, service, spec)
 
 
-async def test_one_replica_per_node_separates_only_local_data(database, storage):
+async def test_one_replica_per_node_avoids_a_shared_writer_only_for_local_data(database, storage):
     database.spec.task_template.placement.max_replicas = 1
     scaling = updated(a_fixture(database), database, scaled(database, 2))
 
@@ -103,7 +103,7 @@ async def test_a_new_database_with_two_replicas_on_a_file_server_gets_a_warning(
 
 
 @pytest.mark.parametrize("command", [[], ["sh", "-c", "exec mysqld"]], ids=str)
-async def test_a_one_off_task_starts_no_second_server(database, command):
+async def test_a_one_off_task_may_not_start_a_second_server_on_the_same_data(database, command):
     fixture = a_fixture(database, a_task(database, node_id="a"))
 
     with pytest.raises(FailedPrecondition, match=r"a second (time|server)"):

@@ -43,7 +43,7 @@ async def previewed(fixture, *specs):
 
 
 @pytest.mark.parametrize("mode", [*SEVERAL, {"global": {}}], ids=str)
-async def test_single_writer_cannot_have_several_tasks(fixture, mode):
+async def test_a_single_writer_service_cannot_have_several_tasks(fixture, mode):
     with pytest.raises(FailedPrecondition, match="db is the single writer of volume data, and cannot have"):
         await created(fixture, a_spec(mode, single_writer=True))
 

@@ -82,7 +82,7 @@ async def test_task_state_changes_become_container_events() -> None:
     assert events[0].attributes["name"] == "web.1.t"
 
 
-async def test_filters_choose_by_type_action_name_and_label() -> None:
+async def test_events_are_filtered_by_type_action_name_and_label() -> None:
     web = a_service("web", id="w")
     fixture = make_fixture(web, a_task(web, id="t", state=pb.TASK_STATE_ASSIGNED))
     await created(fixture, a_spec("api"))
@@ -144,7 +144,7 @@ async def test_resuming_after_events_were_dropped_yields_a_warning(
     assert [event.attributes["name"] for event in rest.events] == ["c", "d"]
 
 
-async def test_events_have_no_secrets() -> None:
+async def test_events_contain_no_secret_data() -> None:
     fixture = make_fixture()
 
     def add(transaction: Transaction) -> None:

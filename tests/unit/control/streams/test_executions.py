@@ -42,7 +42,7 @@ def a_fixture() -> ControlFixture:
     ("reference", "task_id", "node_id"),
     [("web", "second", "n1"), ("web.3", "third", "n2"), ("web.1", "old", "n1"), ("thi", "third", "n2")],
 )
-async def test_a_command_goes_to_a_running_task(reference: str, task_id: str, node_id: str) -> None:
+async def test_an_exec_goes_to_a_running_task(reference: str, task_id: str, node_id: str) -> None:
     fixture = a_fixture()
 
     outputs = [output async for output in fixture.control.exec(requests(reference, b"in"))]
@@ -54,7 +54,7 @@ async def test_a_command_goes_to_a_running_task(reference: str, task_id: str, no
 
 
 @pytest.mark.parametrize("reference", ["web", "web.1"])
-async def test_a_command_goes_to_a_starting_successor_and_not_to_a_lost_node(reference: str) -> None:
+async def test_an_exec_goes_to_a_starting_successor_and_not_to_a_lost_node(reference: str) -> None:
     web = a_service("web", id="w")
     fixture = make_fixture(
         web,
@@ -80,7 +80,7 @@ async def test_a_command_goes_to_a_starting_successor_and_not_to_a_lost_node(ref
         ("", InvalidArgument, "the first request names a task or a service"),
     ],
 )
-async def test_a_command_without_a_running_task_is_refused(
+async def test_an_exec_without_a_running_task_is_refused(
     reference: str, error: type[Exception], text: str
 ) -> None:
     with pytest.raises(error, match=text):
@@ -106,7 +106,7 @@ async def test_an_exec_on_an_unreachable_node_fails_with_the_nodes_name() -> Non
         await anext(fixture.control.exec(requests("third")))
 
 
-async def test_a_command_ends_when_its_manager_does_not_lead_any_more() -> None:
+async def test_an_exec_ends_when_its_manager_loses_the_leadership() -> None:
     fixture = a_fixture()
     fixture.agents.stays_open = True
 
@@ -179,7 +179,7 @@ async def test_disk_usage_and_pruning_return_a_result_or_an_error_for_every_node
     assert fixture.agents.asked[-1][1].prune.all_images
 
 
-async def test_every_node_spares_the_images_of_services_that_it_might_not_get_again() -> None:
+async def test_pruning_keeps_the_service_images_that_a_node_might_not_be_able_to_pull_again() -> None:
     loaded, pulled = a_service("db"), a_service("web")
     loaded.spec.task_template.container_spec.image = "db:2"
     loaded.previous_spec.task_template.container_spec.image = "db:1"

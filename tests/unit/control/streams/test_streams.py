@@ -93,7 +93,7 @@ async def test_a_watch_redacts_keys_credentials_and_secret_data() -> None:
     assert not [secret for secret in (b"root-key", b"hunter2", b"hidden") if secret in shown]
 
 
-async def test_a_large_snapshot_comes_in_pieces_of_which_the_first_is_marked(
+async def test_a_large_snapshot_is_sent_in_chunks_and_the_first_is_marked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watch_module, "RESPONSE_BYTES_MAX", 100)

@@ -47,7 +47,7 @@ async def test_an_invalid_setting_is_refused_unless_the_service_already_has_it(t
 
 
 @pytest.mark.parametrize("hostname", ["h" * 64, "{{.Node.Hostname}}-{{.Task.Slot}}" * 2])
-async def test_a_hostname_that_fits_is_accepted(hostname: str) -> None:
+async def test_a_hostname_within_the_length_limit_is_accepted(hostname: str) -> None:
     spec = a_spec()
     spec.task_template.container_spec.hostname = hostname
 

@@ -47,7 +47,7 @@ def test_an_absent_mode_means_one_replica() -> None:
     assert spec.mode.replicated.replicas == 1
 
 
-def test_zero_replicas_that_were_asked_for_stay_zero() -> None:
+def test_an_explicit_replica_count_of_zero_is_kept() -> None:
     spec = a_spec()
     spec.mode.replicated.replicas = 0
 
@@ -149,7 +149,7 @@ def test_a_missing_and_a_malformed_image_get_different_errors() -> None:
         ("pids", -1, "invalid pids value -1: Must not be negative"),
     ],
 )
-def test_resources_have_a_minimum(part: str, field: str, value: int, text: str) -> None:
+def test_resources_below_the_minimum_are_refused(part: str, field: str, value: int, text: str) -> None:
     assert refusal(lambda s: setattr(getattr(s.task_template.resources, part), field, value)) == text
 
 
@@ -307,7 +307,7 @@ def test_invalid_or_duplicate_ports_are_refused(ports: list[pb.PortConfig], text
     assert refusal(lambda spec: spec.endpoint_spec.ports.extend(ports)) == text
 
 
-def test_the_same_port_of_two_protocols_or_chosen_by_the_cluster_is_no_duplicate() -> None:
+def test_the_same_port_for_two_protocols_or_dynamic_ports_are_not_duplicates() -> None:
     spec = a_valid_spec()
     spec.endpoint_spec.ports.extend(
         [
@@ -354,7 +354,7 @@ def test_ports_may_have_a_host_ip_and_preserve_the_client_address() -> None:
     validate_service_spec(spec, CHECKS)
 
 
-def test_dnsrr_goes_with_host_ports_only() -> None:
+def test_dnsrr_mode_allows_only_host_mode_ports() -> None:
     spec = a_valid_spec()
     spec.endpoint_spec.mode = pb.ENDPOINT_MODE_DNSRR
     spec.endpoint_spec.ports.append(a_port(publish_mode=pb.PUBLISH_MODE_HOST))
@@ -410,7 +410,7 @@ def test_malformed_or_conflicting_secret_references_are_refused(
         ),
     ],
 )
-def test_a_wrong_template_is_refused_before_there_are_tasks(
+def test_an_invalid_template_is_refused_before_any_task_is_created(
     change: Callable[[pb.ContainerSpec], None], text: str
 ) -> None:
     spec = a_valid_spec()
@@ -499,7 +499,7 @@ def test_a_secret_cannot_be_writable() -> None:
         ("placement", "sticky_wait_ns", "sticky-wait"),
     ],
 )
-def test_a_tasks_durations_may_be_zero_and_no_less(part: str, field: str, flag: str) -> None:
+def test_a_tasks_durations_may_be_zero_but_not_negative(part: str, field: str, flag: str) -> None:
     spec = a_valid_spec()
     setattr(getattr(spec.task_template, part), field, 0)
     validate_service_spec(spec, CHECKS)
