@@ -38,12 +38,12 @@ def record_gaps(conditions, peer, gaps, terms=(1000, 1000, 1000, 1000, 1000)):
 @pytest.mark.parametrize(
     ("gaps", "expected"), [([1.25] * 3, 0.0), ([1.375] * 3, 0.875), ([2.5, 9.5, 4.5, 3.5], 4.0)]
 )
-def test_a_stall_is_a_gap_of_more_than_two_and_a_half_heartbeats(gaps, expected):
+def test_a_stall_is_a_heartbeat_gap_of_more_than_two_and_a_half_intervals(gaps, expected):
     assert record_gaps(Conditions(), "peer", gaps) == expected
 
 
 @pytest.mark.parametrize("terms", [(1, 2, 3, 4), (4, 3, 2, 1)])
-def test_a_gap_between_terms_is_no_stall(terms):
+def test_a_heartbeat_gap_between_terms_is_not_a_stall(terms):
     assert record_gaps(Conditions(), "peer", [2.0] * 3, terms) == 0.0
 
 
@@ -62,7 +62,7 @@ def test_stalls_expire_after_a_minute_and_are_recomputed_once_a_second():
     assert [conditions.stall_seconds(now) for now in (62.0, 62.875, 63.0)] == [1.5, 1.5, 0.0]
 
 
-def test_the_longest_sync_of_the_last_fifteen_seconds_counts():
+def test_the_reported_sync_time_is_the_longest_of_the_last_fifteen_seconds():
     conditions = Conditions()
     conditions.record_sync("n1", 1, 3.0, 100.0)
     conditions.record_sync("n1", 2, 2.0, 101.0)

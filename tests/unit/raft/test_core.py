@@ -61,7 +61,7 @@ def test_a_learner_is_brought_up_to_date_and_does_not_count_towards_a_commit(joi
     assert reported.times == 0
 
 
-def test_what_a_learner_confirmed_is_forgotten_with_the_leadership(joining: Group) -> None:
+def test_a_learners_progress_is_discarded_when_the_leadership_ends(joining: Group) -> None:
     joining.core("a").add_learner(member("d"))
     joining.talk("abcd")
     assert joining.core("a").learner_is_current("d")
@@ -220,7 +220,7 @@ def lose_and_replace(group: Group, name: str) -> None:
     group.start(name)
 
 
-def test_a_manager_that_comes_back_is_not_stopped_by_its_earlier_removal_in_the_log(group: Group) -> None:
+def test_a_rejoined_manager_is_not_stopped_by_its_earlier_removal_in_the_log(group: Group) -> None:
     lose_and_replace(group, "c")
 
     group.core("a").add_learner(member("c"))
@@ -257,7 +257,7 @@ def test_a_removal_notice_from_a_former_leader_is_ignored(group: Group) -> None:
     assert not group.core("c").was_removed
 
 
-def test_only_one_membership_change_is_taken_at_a_time(group: Group) -> None:
+def test_only_one_membership_change_is_accepted_at_a_time(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
 
@@ -280,7 +280,7 @@ def test_a_leader_without_a_committed_entry_of_its_term_changes_no_membership(gr
     assert reported.outcome is not None
 
 
-def test_a_membership_change_is_undone_with_its_entry(group: Group) -> None:
+def test_a_membership_change_is_reverted_when_its_entry_is_truncated(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
     group.change("a", REMOVE, "c")
@@ -322,7 +322,7 @@ def test_a_follower_that_is_too_far_behind_gets_the_snapshot(group: Group) -> No
     assert group.violations() == []
 
 
-def test_membership_changes_of_a_tail_that_a_snapshot_replaced_are_gone(group: Group) -> None:
+def test_membership_changes_in_a_log_tail_replaced_by_a_snapshot_are_discarded(group: Group) -> None:
     group.elect("c", "ab")
     group.talk("abc")
     group.propose("c", b"never")
@@ -457,7 +457,7 @@ def test_a_reconnected_follower_is_not_sent_the_whole_log_again(group: Group) ->
     assert sum(map(len, group.posted["b", "c"])) < 5000
 
 
-def test_a_follower_with_a_long_tail_of_another_term_is_repaired_in_few_exchanges(group: Group) -> None:
+def test_a_followers_long_log_tail_from_another_term_is_repaired_in_few_round_trips(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
     for _ in range(300):
@@ -472,7 +472,7 @@ def test_a_follower_with_a_long_tail_of_another_term_is_repaired_in_few_exchange
     assert group.players["a"].log() == [b"kept"]
 
 
-def test_a_follower_that_lost_what_it_had_confirmed_is_repaired(group: Group) -> None:
+def test_a_follower_that_lost_confirmed_entries_is_repaired(group: Group) -> None:
     """A disk that lied, or a damaged end of the log: what is committed is safe, and comes back."""
     group.elect("a", "bc")
     for number in range(5):
@@ -489,7 +489,7 @@ def test_a_follower_that_lost_what_it_had_confirmed_is_repaired(group: Group) ->
     assert group.violations() == []
 
 
-def test_an_entry_counts_for_the_leader_only_when_it_is_on_its_disk(group: Group) -> None:
+def test_the_leader_counts_itself_towards_a_commit_only_once_the_entry_is_on_its_disk(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
     reported = group.propose("a", b"1")
@@ -507,7 +507,7 @@ def test_an_entry_counts_for_the_leader_only_when_it_is_on_its_disk(group: Group
     assert reported.acknowledged
 
 
-def test_a_leader_that_hears_no_majority_steps_down(group: Group) -> None:
+def test_a_leader_without_responses_from_a_majority_steps_down(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
 

@@ -54,7 +54,7 @@ def membership(node_id, generation=0):
 # ---- opening
 
 
-def test_a_new_directory_is_made_with_its_parents_and_for_its_owner_alone(tmp_path):
+def test_a_new_directory_is_created_with_its_parents_and_owner_only_permissions(tmp_path):
     directory = tmp_path / "state" / "raft"
 
     files_in(directory)
@@ -71,7 +71,7 @@ def test_a_new_directory_is_made_with_its_parents_and_for_its_owner_alone(tmp_pa
         ({"journal": EMPTY, "snapshot": SNAPSHOT_AT_42}, False),
     ],
 )
-def test_files_are_empty_without_an_entry_and_a_snapshot(tmp_path, files, is_empty):
+def test_the_raft_files_count_as_empty_without_an_entry_or_a_snapshot(tmp_path, files, is_empty):
     put(tmp_path, **files)
 
     assert files_in(tmp_path).is_empty == is_empty
@@ -119,13 +119,13 @@ def test_a_watermark_is_overwritten_through_one_descriptor_until_it_is_closed(tm
 
 
 @pytest.mark.parametrize("checksum", [b"", b"\x00" * 4, b"\xff" * 4])
-def test_a_watermark_with_a_wrong_checksum_is_none(tmp_path, checksum):
+def test_a_watermark_with_a_wrong_checksum_is_ignored(tmp_path, checksum):
     put(tmp_path, watermark=watermark_file(200, 2)[:48] + checksum)
 
     assert WatermarkFile(tmp_path / "watermark").read() is None
 
 
-def test_a_watermark_that_cannot_be_written_is_no_error(tmp_path, monkeypatch):
+def test_a_failed_watermark_write_raises_no_error(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "pwrite", no_space)
 
     with closing(WatermarkFile(tmp_path / "watermark")) as file:
@@ -157,14 +157,14 @@ def test_a_watermark_that_cannot_be_written_is_no_error(tmp_path, monkeypatch):
         ),
     ],
 )
-def test_salvage_says_what_is_lost_and_leaves_files_that_open(tmp_path, files, lost, entries):
+def test_salvage_reports_what_is_lost_and_leaves_files_that_can_be_opened(tmp_path, files, lost, entries):
     put(tmp_path, **files)
 
     assert salvage(tmp_path, KEYS) == lost
     assert len(files_in(tmp_path).journal) == entries
 
 
-def test_salvage_makes_a_missing_directory_for_its_owner_alone(tmp_path):
+def test_salvage_creates_a_missing_directory_with_owner_only_permissions(tmp_path):
     assert salvage(tmp_path / "raft", KEYS) == "log entries after 0 may be lost"
     assert (tmp_path / "raft").stat().st_mode & 0o777 == 0o700
 

@@ -120,7 +120,7 @@ def key_ids(files: RaftFiles) -> set[bytes]:
     return {files.journal.key_id, *([snapshot.seal.key.id] if snapshot is not None else [])}
 
 
-def test_files_name_the_keys_that_they_need(tmp_path: Path) -> None:
+def test_files_record_the_keys_needed_to_open_them(tmp_path: Path) -> None:
     ring = KeyRing(OLD)
     files = write_files(tmp_path, ring)
     assert key_ids(files) == {OLD.id}

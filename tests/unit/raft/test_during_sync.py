@@ -71,7 +71,7 @@ def test_entries_that_arrive_during_a_sync_wait_for_the_next_round():
         ("ann", 703, "snapshot_reply"),
     ],
 )
-def test_only_a_leader_of_this_term_and_group_is_heard_during_a_sync(sender, term, kind):
+def test_only_messages_from_the_leader_of_this_term_and_group_are_handled_during_a_sync(sender, term, kind):
     bob = DrivenCore(generation=1)
     bob.time = 0.75
 
@@ -97,7 +97,7 @@ def test_a_manager_without_a_log_sends_no_append_reply_during_a_sync():
         ("ann", {"vote_reply": {"granted": True}}, []),
     ],
 )
-def test_a_leader_hears_the_receiver_of_a_snapshot_during_a_sync(sender, content, heard):
+def test_a_leader_handles_replies_from_a_snapshot_receiver_during_a_sync(sender, content, heard):
     bob = DrivenCore().lead()
     bob.time = 1.5
 

@@ -73,7 +73,7 @@ def test_winning_needs_a_majority_of_the_members_votes_in_this_term(members, vot
     assert bob.state == (after if wins else before)
 
 
-def test_a_late_pre_vote_is_no_vote():
+def test_a_late_pre_vote_is_not_counted_as_a_vote():
     bob = DrivenCore().stand()
 
     bob.hear_vote("ann", 704, pre_vote=True)
@@ -91,7 +91,9 @@ def test_a_late_pre_vote_is_no_vote():
         ("zoe", 705, (CANDIDATE, 704)),
     ],
 )
-def test_a_refusal_ends_a_candidacy_only_with_a_members_later_term(sender, term, expected, pre_vote):
+def test_a_vote_refusal_ends_a_candidacy_only_if_a_member_sent_it_with_a_later_term(
+    sender, term, expected, pre_vote
+):
     bob = DrivenCore().stand()
 
     bob.hear(sender, term, vote_reply=pb.VoteReply(pre_vote=pre_vote))
@@ -100,7 +102,7 @@ def test_a_refusal_ends_a_candidacy_only_with_a_members_later_term(sender, term,
 
 
 @pytest.mark.parametrize(("ask", "pre_vote"), [(DrivenCore.campaign, True), (DrivenCore.stand, False)])
-def test_votes_count_for_nothing_once_a_leader_was_heard(ask, pre_vote):
+def test_votes_are_ignored_once_the_candidate_has_heard_from_a_leader(ask, pre_vote):
     bob = DrivenCore()
     ask(bob)
     bob.hear_leader("ann")
@@ -297,7 +299,7 @@ def test_a_candidate_that_is_no_member_does_not_count_its_own_vote():
 @pytest.mark.parametrize(
     ("target", "is_asked"), [("ann", True), ("cat", False), ("dan", False), ("zoe", False)]
 )
-def test_the_leadership_goes_only_to_a_member_with_the_whole_log(target, is_asked):
+def test_leadership_is_transferred_only_to_a_member_with_the_whole_log(target, is_asked):
     bob = DrivenCore().lead()
     bob.add_learner(member("dan"))
     bob.propose(WRITE)
@@ -348,7 +350,7 @@ def test_a_replaying_leader_sends_one_timeout_now_to_a_follower_with_the_whole_l
     assert not is_asked_to_take_over(bob, "cat", 900)
 
 
-def test_a_replaying_leader_stays_if_most_disks_are_slow():
+def test_a_replaying_leader_keeps_the_leadership_if_most_disks_are_slow():
     bob = replaying(600)
     for name in ("ann", "cat"):
         bob.conditions.record_sync(name, 1, 0.5, bob.time)

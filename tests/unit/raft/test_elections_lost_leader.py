@@ -27,7 +27,7 @@ def let_pass(group: Group, seconds: float, names: str) -> None:
         group.talk(names, rounds=1)
 
 
-def test_followers_elect_another_before_the_timeout_when_the_leader_crashes(group: Group) -> None:
+def test_followers_elect_a_new_leader_before_the_timeout_when_the_leader_crashes(group: Group) -> None:
     group.crash("a")
 
     let_pass(group, group.settings.election_seconds_min - group.settings.heartbeat_seconds, "bc")

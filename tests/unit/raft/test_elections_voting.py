@@ -17,7 +17,7 @@ def is_granted(bob, candidate, term, request=None):
 
 
 @pytest.mark.parametrize("term", [703, 704])
-def test_a_manager_has_one_vote_in_a_term(term):
+def test_a_manager_votes_only_once_per_term(term):
     bob = DrivenCore()
 
     assert is_granted(bob, "cat", term)
@@ -81,7 +81,7 @@ def test_a_pre_vote_is_given_only_for_a_later_term(term, granted, reply_term):
 
 
 @pytest.mark.parametrize(("silence", "granted"), [(0.0, False), (0.49, False), (0.5, True), (0.6, True)])
-def test_nobody_is_elected_until_the_leader_has_been_silent_for_the_shortest_timeout(silence, granted):
+def test_no_vote_is_granted_until_the_leader_has_been_silent_for_the_minimum_timeout(silence, granted):
     bob = DrivenCore().follow()
     bob.time += silence
 
@@ -114,7 +114,7 @@ def test_the_successor_that_a_leader_chose_gets_votes_at_once(role):
 
 
 @pytest.mark.parametrize(("last_index", "deadline"), [(303, 1.5), (302, 1.0)])
-def test_only_a_vote_that_is_given_postpones_the_voters_own_campaign(last_index, deadline):
+def test_only_a_granted_vote_postpones_the_voters_own_campaign(last_index, deadline):
     bob = DrivenCore()
     bob.time = 0.75
 
@@ -134,7 +134,7 @@ def test_the_election_timer_restarts_when_the_vote_is_on_disk():
 
 
 @pytest.mark.parametrize(("time", "term", "deadline"), [(0.9, 704, 1.1), (0.5, 704, 1.0), (0.9, 703, 1.0)])
-def test_a_pre_vote_that_is_given_holds_back_the_voters_own_campaign_for_a_moment(time, term, deadline):
+def test_a_granted_pre_vote_briefly_postpones_the_voters_own_campaign(time, term, deadline):
     bob = DrivenCore()
     bob.time = time
 
@@ -144,13 +144,13 @@ def test_a_pre_vote_that_is_given_holds_back_the_voters_own_campaign_for_a_momen
 
 
 @pytest.mark.parametrize(("leader", "named"), [("ann", "ann:1"), ("cat", "cat:1"), ("zoe", "")])
-def test_the_answer_to_a_pre_vote_names_the_leader_if_that_is_a_member(leader, named):
+def test_a_pre_vote_response_names_the_leader_if_the_leader_is_a_member(leader, named):
     bob = DrivenCore().follow(leader)
 
     assert bob.answer("cat", 704, request_vote=PRE_VOTE).vote_reply.leader.address == named
 
 
-def test_a_leader_names_itself_at_its_present_address():
+def test_a_leader_reports_itself_with_its_current_address():
     bob = DrivenCore().lead()
     bob.reached_at = "moved:1"
 
@@ -199,7 +199,7 @@ def test_a_removal_notice_is_sent_only_once_the_removal_is_committed():
         (1, 501, True, True),
     ],
 )
-def test_a_removal_notice_is_accepted_unless_the_own_log_is_newer(
+def test_a_removal_notice_is_accepted_unless_the_local_log_is_newer(
     ask, term, generation, is_removed, is_superseded
 ):
     bob = DrivenCore(generation=500)

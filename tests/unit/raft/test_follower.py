@@ -31,7 +31,7 @@ OTHER = DATA + b"other"
         (append(297, 699, 699, 700, 700, 701, 703, 705, 706), [701, 703, 705, 706], 305),
     ],
 )
-def test_entries_are_added_and_the_log_is_cut_only_where_it_conflicts(message, terms, next_index):
+def test_entries_are_appended_and_the_log_is_truncated_only_at_a_conflict(message, terms, next_index):
     bob = DrivenCore(terms=(701, 703, 705), commit=301)
 
     reply = bob.answer("ann", 706, append_entries=message)
@@ -58,7 +58,7 @@ def test_a_delayed_duplicate_append_does_not_truncate_later_entries():
         (append(300, 700, commit_index=303), 301),
     ],
 )
-def test_the_commit_index_covers_only_what_was_compared_and_never_falls(message, commit_index):
+def test_the_commit_index_covers_only_matched_entries_and_never_decreases(message, commit_index):
     bob = DrivenCore(commit=301)
 
     bob.hear("ann", append_entries=message)
@@ -125,7 +125,7 @@ def test_a_message_of_a_former_leader_is_rejected_with_the_current_term(content)
     assert (bob.leader_id, bob.log_terms()[303]) == (None, 703)
 
 
-def test_an_impossible_message_changes_nothing():
+def test_an_invalid_message_does_not_change_the_followers_state():
     bob = DrivenCore()
 
     assert bob.hear("ann", 704, append_entries=append(303, 703, 705)) == []
@@ -165,7 +165,7 @@ def test_a_leader_that_contradicts_committed_entries_or_its_own_term_is_not_foll
     ],
     ids=["in the snapshot", "the same", "a placeholder here", "a placeholder there"],
 )
-def test_an_entry_that_is_the_same_or_cannot_be_compared_is_no_contradiction(message):
+def test_an_identical_or_incomparable_entry_does_not_contradict_the_log(message):
     assert DrivenCore().answer("ann", append_entries=message).append_reply.success
 
 

@@ -25,7 +25,7 @@ def batches(sent, peer="ann"):
 
 
 @pytest.mark.parametrize("role", [DrivenCore.follow, DrivenCore.stand])
-def test_only_a_leader_takes_proposals(role):
+def test_only_a_leader_accepts_proposals(role):
     bob = role(DrivenCore())
 
     told = bob.propose(WRITE, change("ADD", "dan"))
@@ -52,7 +52,7 @@ def test_a_round_takes_at_most_4096_proposals(bob):
         ("UPDATE", "bob", None),
     ],
 )
-def test_a_leader_makes_any_change_of_the_members_but_its_own_removal(bob, action, name, outcome):
+def test_a_leader_accepts_any_membership_change_except_its_own_removal(bob, action, name, outcome):
     [told] = bob.propose(change(action, name))
 
     assert (told.outcome, bob.last_index) == (outcome, 304 if outcome else 305)
@@ -90,7 +90,7 @@ def test_a_heartbeat_is_sent_every_tenth_of_a_second(bob, seconds, heartbeats):
     assert bob.run() == []
 
 
-def test_entries_do_not_move_the_next_heartbeat(bob):
+def test_sending_entries_does_not_postpone_the_next_heartbeat(bob):
     bob.propose(WRITE)
 
     bob.run(after_seconds=0.05)
@@ -176,7 +176,7 @@ def test_a_reply_moves_a_followers_progress_and_only_a_rejection_moves_it_back(
 
 
 @pytest.mark.parametrize(("confirmed", "expected"), [(305, [(305, 2)]), (306, [(306, 1)]), (307, [])])
-def test_a_confirmation_at_once_sends_the_entries_after_the_confirmed_index(bob, confirmed, expected):
+def test_a_confirmation_immediately_triggers_sending_the_following_entries(bob, confirmed, expected):
     bob.propose(bytes(16 * MIB), WRITE, WRITE)
     bob.run()
 
@@ -219,7 +219,7 @@ def test_entries_of_earlier_terms_are_committed_only_with_one_of_the_leaders_ter
     assert bob.commit_index == 304
 
 
-def test_a_commit_stands_when_a_follower_loses_the_entry(bob):
+def test_an_entry_stays_committed_when_a_follower_loses_it(bob):
     bob.propose(WRITE)
     bob.hear_confirmation("ann", 305)
     bob.run()
@@ -285,7 +285,7 @@ def test_a_read_waits_for_a_majority_to_answer_a_round_that_began_after_it():
 
 
 @pytest.mark.parametrize(("rounds", "confirmed"), [([1], 1), ([2, 1], 2), ([9], 2)])
-def test_a_late_answer_or_one_to_a_round_that_has_not_begun_confirms_nothing_new(bob, rounds, confirmed):
+def test_a_late_response_or_one_for_a_future_round_confirms_no_new_round(bob, rounds, confirmed):
     for round_ in rounds:
         bob.hear_confirmation("ann", 304, round=round_)
 
@@ -358,7 +358,7 @@ def test_a_confirmation_needs_a_round_unless_a_leader_is_idle(event):
     assert not bob.is_response_only(pb.RaftMessage(**CONFIRMATION))
 
 
-def test_a_learner_is_first_asked_whether_it_has_the_end_of_the_log(bob):
+def test_a_learner_is_first_probed_for_the_last_log_entry(bob):
     bob.propose(WRITE)
     bob.peer_connected("dan")
     bob.add_learner(member("dan"))

@@ -45,7 +45,7 @@ def test_the_snapshot_is_sent_only_if_the_log_lacks_what_a_follower_needs(next_i
     assert (bool(chunks(bob.run())), bool(bob.reads)) == (gets_snapshot, gets_snapshot)
 
 
-def test_empty_parts_are_the_heartbeats_while_a_part_is_read():
+def test_empty_snapshot_parts_serve_as_heartbeats_while_a_part_is_read_from_disk():
     bob, _ = sending()
 
     sent = bob.run(after_seconds=0.1)
@@ -70,7 +70,7 @@ def test_the_part_that_reaches_the_end_is_marked_as_the_last(offset, size, is_la
     assert (chunk.offset, len(chunk.data), chunk.last) == (offset, size, is_last)
 
 
-def test_a_part_names_the_snapshot_that_it_was_read_from():
+def test_a_snapshot_part_identifies_the_snapshot_that_it_was_read_from():
     bob, transfer = sending()
 
     assert finish_read(bob, transfer, 0, last_index=302)[0].last_index == 302
@@ -139,7 +139,7 @@ def test_a_transfer_that_has_ended_sends_and_reads_no_more(end):
     assert (finish_read(bob, transfer, 0), bob.reads) == ([], [])
 
 
-def test_a_snapshot_that_could_not_be_read_is_begun_again_once():
+def test_a_snapshot_transfer_restarts_once_after_a_read_failure():
     bob, failed = sending()
 
     for _ in range(2):
@@ -189,7 +189,7 @@ def test_a_snapshot_of_already_committed_entries_is_confirmed_without_being_writ
     assert bob.writes == []
 
 
-def test_a_snapshot_shows_how_many_committed_entries_are_missing():
+def test_a_received_snapshot_reveals_how_many_committed_entries_are_missing():
     bob, _ = receiving()
 
     hear_part(bob, last_index=350)
@@ -241,7 +241,7 @@ def test_a_superseded_snapshot_sends_no_reply_and_does_not_abort_the_newer_trans
     assert positions(hear_part(bob, last_index=500, data=b"")) == [400]
 
 
-def test_a_refused_snapshot_is_asked_for_from_its_beginning():
+def test_a_refused_snapshot_is_requested_again_from_offset_zero():
     bob, incoming = receiving()
 
     bob.refuse_snapshot(incoming)
@@ -257,7 +257,7 @@ def install(bob, covered, sender="cat"):
 
 
 @pytest.mark.parametrize(("last_index", "goes_on"), [(399, True), (400, False), (401, False)])
-def test_an_installed_snapshot_ends_the_transfer_of_any_but_a_newer_one(last_index, goes_on):
+def test_installing_a_snapshot_ends_all_transfers_except_those_of_newer_snapshots(last_index, goes_on):
     bob, incoming = receiving()
     install(bob, snapshot(last_index, 702))
     bob.take_sent()
@@ -318,7 +318,7 @@ def test_an_installed_snapshot_is_confirmed_only_to_a_sender_that_still_leads(se
 
 
 @pytest.mark.parametrize(("snapshot_bytes", "is_due"), [(6, True), (7, False)])
-def test_only_entries_after_an_installed_snapshot_count_towards_the_next(snapshot_bytes, is_due):
+def test_only_entries_after_an_installed_snapshot_count_towards_the_next_snapshot(snapshot_bytes, is_due):
     bob = DrivenCore()
     bob.configure(RaftSettings(snapshot_bytes=snapshot_bytes))
     install(bob, snapshot(400, 703))

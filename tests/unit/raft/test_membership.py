@@ -18,7 +18,7 @@ def leader():
 @pytest.mark.parametrize(
     ("remaining", "needed"), [("a", 1), ("ab", 2), ("abc", 2), ("abcd", 3), ("abcdefg", 4)]
 )
-def test_more_than_half_of_the_remaining_managers_must_be_reached(remaining, needed):
+def test_a_removal_needs_a_reachable_majority_of_the_remaining_managers(remaining, needed):
     for count in range(len(remaining) + 1):
         reached = frozenset(remaining[:count] + "xy")
 
@@ -37,7 +37,7 @@ def test_more_than_half_of_the_remaining_managers_must_be_reached(remaining, nee
         (10, "10 managers are left, which tolerate the failure of 4, as 9 would"),
     ],
 )
-def test_one_manager_and_even_numbers_of_them_get_a_warning(managers, warning):
+def test_a_single_manager_or_an_even_number_of_managers_gets_a_warning(managers, warning):
     assert fault_tolerance_warning(managers).partition(":")[0] == warning
 
 
@@ -127,13 +127,13 @@ def test_the_leader_and_a_manager_that_the_majority_needs_are_not_removed(leader
     assert len(leader.node.members) == 3
 
 
-def test_a_follower_refuses_even_changes_that_would_change_nothing():
+def test_a_follower_refuses_even_no_op_membership_changes():
     with started() as n2:
         for call in (n2.node.add_member(member("n1")), n2.node.remove_member("n9")):
             assert isinstance(n2.call(call).exception(), NotLeader)
 
 
-def test_a_change_waits_until_an_undecided_one_is_committed(leader):
+def test_a_membership_change_waits_until_the_pending_one_is_committed(leader):
     leader.answers = {"n1": confirms_no_entry}
     first = leader.call(leader.node.add_member(member("n3", "there")))
     second = leader.call(leader.node.remove_member("n3"))

@@ -113,7 +113,7 @@ async def test_a_full_inbox_applies_backpressure_until_the_sync_ends(tmp_path: P
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
-async def test_a_manager_whose_disk_fails_stops_loudly_and_acknowledges_nothing(
+async def test_a_manager_whose_disk_fails_stops_with_an_error_and_acknowledges_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
 ) -> None:
     node = new_node(tmp_path / "raft")
@@ -148,7 +148,7 @@ class OldMachine(ListMachine):
         return super().apply(index, data)
 
 
-async def test_a_manager_ends_before_an_entry_that_only_later_versions_can_apply(tmp_path: Path) -> None:
+async def test_a_manager_stops_before_an_entry_that_only_later_versions_can_apply(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft", machine=OldMachine())
     async with running(node) as task:
         await node.propose(b"known")
@@ -262,7 +262,7 @@ class FailingSnapshots(ListMachine):
 
 
 @pytest.mark.integration
-async def test_a_snapshot_that_cannot_be_taken_is_tried_again_but_not_at_once(
+async def test_a_failed_snapshot_is_retried_after_a_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "RETRY_SECONDS", 1.0)
@@ -361,7 +361,7 @@ async def test_a_manager_that_is_stopped_while_it_writes_finishes_the_write(tmp_
         assert operations(again) == [b"1"], "and unknown it was"
 
 
-async def test_writes_that_come_together_share_a_sync(tmp_path: Path) -> None:
+async def test_concurrent_writes_share_one_disk_sync(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     syncs: list[int] = []
     real_sync = node._files.journal.sync
@@ -379,7 +379,7 @@ async def test_writes_that_come_together_share_a_sync(tmp_path: Path) -> None:
         assert len(syncs) < 10
 
 
-async def test_a_write_costs_one_sync(tmp_path: Path) -> None:
+async def test_a_write_needs_exactly_one_disk_sync(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     syncs: list[int] = []
     real_sync = node._files.journal.sync
@@ -410,7 +410,7 @@ async def test_too_many_waiting_writes_are_refused(tmp_path: Path, monkeypatch: 
         assert len(operations(node)) == 10, "what was refused is not done later"
 
 
-async def test_a_defect_in_the_protocol_stops_the_manager_loudly(tmp_path: Path) -> None:
+async def test_an_exception_in_the_protocol_code_stops_the_manager_with_an_error(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node) as task:
 

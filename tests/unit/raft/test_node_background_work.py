@@ -122,7 +122,7 @@ def play(tmp_path):
 
 
 @pytest.mark.parametrize(("has_snapshot", "size"), [(False, 0), (True, 55)])
-def test_the_due_check_gets_the_size_of_the_snapshot_on_disk(play, has_snapshot, size):
+def test_the_check_whether_a_snapshot_is_due_gets_the_snapshots_size_on_disk(play, has_snapshot, size):
     assert play(Rig.round, has_snapshot=has_snapshot).told == {"kept_bytes": [size]}
 
 
@@ -179,7 +179,7 @@ def test_a_failed_snapshot_or_rewrite_is_retried_after_ten_seconds(
     assert (rig.told["finished"], names_in(rig.directory)) == ([], ["journal", "watermark"])
 
 
-def test_a_defect_in_taking_a_snapshot_is_logged_with_its_traceback(play):
+def test_an_exception_while_taking_a_snapshot_is_logged_with_its_traceback(play):
     async def story(rig):
         rig.is_due, rig.covered = True, None
         await rig.round()
@@ -194,7 +194,7 @@ def test_a_defect_in_taking_a_snapshot_is_logged_with_its_traceback(play):
 
 
 @pytest.mark.parametrize(("first", "size"), [(1, 194), (3, 200)])
-def test_the_journal_is_rewritten_once_if_it_holds_forgotten_entries(play, monkeypatch, first, size):
+def test_the_journal_is_rewritten_once_if_it_holds_compacted_entries(play, monkeypatch, first, size):
     syncs = []
 
     async def story(rig):
@@ -261,7 +261,7 @@ def test_a_round_that_comes_after_the_stop_begins_no_rewrite(play):
 # ---- between managers
 
 
-def test_a_snapshot_that_is_gone_cannot_be_read_for_a_follower(play):
+def test_a_deleted_snapshot_cannot_be_read_for_a_follower(play):
     async def story(rig):
         rig.work.read_part("b", SnapshotTransfer(42, 7))
         await asyncio.sleep(2)

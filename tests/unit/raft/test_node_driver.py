@@ -88,7 +88,7 @@ def test_a_heartbeat_that_is_overdue_is_sent_at_once(leader):
     assert len(leader.take("append_entries")) == 1
 
 
-def test_events_that_come_together_share_a_round(follower):
+def test_simultaneous_events_are_handled_in_one_round(follower):
     rounds = count_rounds(follower)
 
     for _ in range(3):
@@ -110,7 +110,7 @@ def test_a_follower_sleeps_until_its_leader_has_been_silent_for_the_timeout(foll
 
 
 @pytest.mark.parametrize(("how", "requests"), [({}, 1), ({"timed_out": True}, 0)])
-def test_only_a_connection_that_the_leader_closed_brings_the_election_forward(follower, how, requests):
+def test_only_a_connection_closed_by_the_leader_triggers_an_early_election(follower, how, requests):
     follower.hear_leader("n1")
 
     follower.node.on_disconnected("n1", **how)
@@ -136,7 +136,7 @@ def test_a_new_raft_config_scales_the_initial_settings_not_the_current_ones(lead
 
 
 @pytest.mark.parametrize(("pause", "seconds"), [(0.0, 1.0), (0.125, 1.125)])
-def test_the_commit_index_is_on_disk_with_the_first_heartbeat_after_a_second(leader, pause, seconds):
+def test_the_commit_index_is_persisted_at_the_first_heartbeat_after_one_second(leader, pause, seconds):
     leader.wait(pause)
     leader.call(leader.node.propose(b"6"))
 
@@ -146,7 +146,7 @@ def test_the_commit_index_is_on_disk_with_the_first_heartbeat_after_a_second(lea
     assert leader.disk.commit == 6
 
 
-def test_on_a_slow_disk_the_commit_index_waits_for_a_write_or_as_long_as_ten_syncs(leader):
+def test_on_a_slow_disk_persisting_the_commit_index_waits_for_a_write_or_ten_sync_times(leader):
     leader.sync_seconds = 0.625
     leader.call(leader.node.propose(b"6"))
     leader.wait(0.75)
@@ -206,7 +206,7 @@ def test_messages_produced_at_the_end_of_a_sync_are_sent_before_the_next_sync(fo
     assert [request.pre_vote for request in follower.take("request_vote")] == [True]
 
 
-def test_256_waiting_messages_stop_the_reading_until_the_next_round(follower):
+def test_reading_pauses_at_256_queued_messages_until_the_next_round(follower):
     follower.sync_seconds = 0.125
     follower.hear_leader("n1", NOOP)
 
@@ -236,7 +236,7 @@ def test_a_leader_sends_entries_during_its_own_sync_and_takes_the_next_ones_afte
     assert leader.node.commit_seconds.sum == 1.875
 
 
-def test_the_time_of_a_sync_is_measured(leader):
+def test_the_duration_of_a_disk_sync_is_measured(leader):
     sync = leader.files.journal.sync
     leader.files.journal.sync = lambda: (leader.loop.stand_still(4.0), sync())
 
@@ -431,7 +431,9 @@ def test_a_leader_without_an_address_still_names_itself():
         ("n0", "", "", ["n1", "n3"]),
     ],
 )
-def test_a_follower_refers_to_its_leader_if_it_knows_the_address(follower, name, stated, address, addresses):
+def test_a_follower_redirects_to_its_leader_if_it_knows_the_address(
+    follower, name, stated, address, addresses
+):
     follower.hear_leader(name, sender_address=stated)
 
     assert follower.node.leader == (member(name, address) if address else None)
@@ -459,7 +461,7 @@ def test_without_a_leader_managers_are_unreachable_after_two_timeouts_of_silence
         ("n1", {}, ("", [])),
     ],
 )
-def test_a_leader_for_which_others_refuse_a_pre_vote_is_reported_for_two_timeouts(named, reply, reported):
+def test_a_leader_named_in_refused_pre_votes_is_reported_for_two_timeouts(named, reply, reported):
     with started(founded("n1 n2 n3 n4")) as n2:
         n2.wait(2.0)
         n2.hear("n4", vote_reply=pb.VoteReply(leader=member(named), **reply))
@@ -496,7 +498,7 @@ def test_a_node_ends_without_an_error_when_a_newer_group_has_superseded_it(follo
     assert follower.running.result() is None
 
 
-def test_a_node_that_stops_answers_all_callers(leader):
+def test_a_stopping_node_responds_to_all_pending_calls(leader):
     leader.sync_seconds = 0.125
     calls = leader.node.propose(b"in the log"), leader.node.propose(b"queued"), leader.node.wait_applied(9)
     leader.call(leader.node.wait_applied(9)).cancel()
@@ -537,7 +539,7 @@ def test_a_node_that_stops_during_a_sync_finishes_it_and_sends_nothing(follower)
     [([], 0.0), ([NOOP], 0.0), ([NOOP], 0.375)],
     ids=["before", "after", "during"],
 )
-def test_a_defect_stops_the_node_at_any_point_of_a_sync(follower, commands, sync_seconds):
+def test_an_exception_at_any_point_of_a_sync_stops_the_node(follower, commands, sync_seconds):
     follower.send = mock.Mock(side_effect=[ValueError("a defect"), None, None])
     follower.sync_seconds = sync_seconds
 

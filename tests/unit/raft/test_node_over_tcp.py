@@ -29,7 +29,7 @@ async def test_three_managers_apply_the_same_writes(tmp_path: Path) -> None:
         assert [len(m.machine.operations) for m in group.running.values()] == [50, 50, 50]
 
 
-async def test_a_manager_joins_whose_snapshot_needs_many_parts(tmp_path: Path) -> None:
+async def test_a_manager_can_join_with_a_snapshot_of_many_parts(tmp_path: Path) -> None:
     settings = replace(SETTINGS, snapshot_entries=20)
     async with managers(tmp_path, "a", settings=settings) as group:
         leader = await group.leader()
@@ -97,7 +97,7 @@ async def test_a_demoted_manager_is_notified_and_can_rejoin(tmp_path: Path) -> N
 
 
 @pytest.mark.integration
-async def test_a_member_that_lags_comes_back_under_a_new_address(tmp_path: Path) -> None:
+async def test_a_lagging_member_rejoins_under_a_new_address(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         moved = next(m for m in group.running.values() if m is not leader)
@@ -202,7 +202,7 @@ async def test_concurrent_membership_changes_and_writes_all_succeed(tmp_path: Pa
         await group.agreed()
 
 
-async def test_the_lead_can_be_handed_over_under_load(tmp_path: Path) -> None:
+async def test_leadership_can_be_transferred_under_load(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         target = next(name for name in group.running if name != leader.name)
@@ -247,7 +247,7 @@ async def test_a_handover_to_a_stopped_or_unknown_manager_fails(tmp_path: Path) 
 
 
 @pytest.mark.integration
-async def test_the_wire_carries_no_pickle_and_the_disk_nothing_readable(
+async def test_no_pickle_is_sent_on_the_network_and_no_plaintext_is_written_to_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forbidden(*_: object, **__: object) -> bytes:
@@ -293,7 +293,7 @@ def pickles_in(data: bytes) -> list[int]:
     return found
 
 
-async def test_a_stopped_manager_does_not_lead_and_answers_at_once(tmp_path: Path) -> None:
+async def test_a_stopped_manager_is_not_leader_and_responds_to_calls_immediately(tmp_path: Path) -> None:
     async with managers(tmp_path, "a") as group:
         leader = await group.leader()
         seen = await leader.node.leadership(0)

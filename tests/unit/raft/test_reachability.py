@@ -24,7 +24,7 @@ def test_peers_that_are_connected_are_reachable() -> None:
     assert a_contact("b", "c").unreachable({"b", "c"}, 100.0) == {}
 
 
-def test_a_peer_that_never_answered_is_unreachable_since_the_beginning() -> None:
+def test_a_peer_that_never_responded_is_unreachable_since_startup() -> None:
     assert a_contact("b").unreachable({"b", "c"}, 5.0) == {"c": 5.0}
 
 
@@ -36,7 +36,7 @@ def test_a_peer_is_unreachable_since_its_connection_broke() -> None:
     assert contact.unreachable({"b", "c"}, 12.0) == {"c": 2.0}
 
 
-def test_a_peer_that_is_back_is_reachable() -> None:
+def test_a_peer_that_reconnects_is_reachable_again() -> None:
     contact = a_contact("b", "c")
     contact.disconnected("c", 10.0)
 
@@ -89,7 +89,7 @@ async def test_every_manager_sees_which_peers_stop_and_restart(tmp_path: Path) -
         await eventually(lambda: set(last.node.unreachable()) == {first.name})
 
 
-def test_a_leader_that_others_still_follow_is_named_until_they_lose_it() -> None:
+def test_a_leader_that_other_peers_still_follow_is_reported_until_they_lose_it() -> None:
     contact = a_contact("c", "d")
     contact.leader_is(None, 10.0)
 
@@ -135,7 +135,7 @@ def test_the_leader_that_was_named_last_is_reported_with_its_followers_only():
     assert contact.leader_of_others(21.0) == ("n3", ["n2", "n5"])
 
 
-def test_the_time_without_a_leader_counts_from_the_loss_until_there_is_one_again():
+def test_the_leaderless_time_runs_from_the_loss_of_a_leader_until_the_next_leader():
     contact = leaderless_since(10.0)
     contact.leader_is(None, 20.0)
     contact.record_leader_of("c", "b", 24.0)

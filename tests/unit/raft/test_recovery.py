@@ -127,7 +127,7 @@ def test_a_member_reset_keeps_all_entries_including_uncommitted_ones(tmp_path: P
     journal.close()
 
 
-def test_the_survivor_leads_by_itself_and_applies_everything(tmp_path: Path) -> None:
+def test_the_surviving_manager_leads_alone_and_applies_all_entries(tmp_path: Path) -> None:
     a_journal(tmp_path / "journal")
     reset(tmp_path / "journal")
     files, machine = RaftFiles(tmp_path, KEYS), ListMachine()
@@ -151,7 +151,7 @@ def held(path: Path) -> bytes:
 
 
 @pytest.mark.integration
-def test_a_crash_at_any_byte_leaves_the_old_group_or_the_new_one(tmp_path: Path) -> None:
+def test_a_crash_at_any_byte_of_a_member_reset_leaves_the_old_or_the_new_group(tmp_path: Path) -> None:
     path = a_journal(tmp_path / "journal")
     old = held(path)
     before = read(path)
@@ -166,7 +166,7 @@ def test_a_crash_at_any_byte_leaves_the_old_group_or_the_new_one(tmp_path: Path)
 
 
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EIO])
-def test_a_disk_that_fails_leaves_the_old_group(
+def test_a_disk_error_during_a_member_reset_keeps_the_old_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int
 ) -> None:
     path = a_journal(tmp_path / "journal")

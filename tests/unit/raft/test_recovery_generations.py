@@ -75,7 +75,7 @@ def test_an_old_leader_with_a_higher_term_is_not_followed(recovered: Group) -> N
     assert dict(recovered.core("a").members) == {"a": "a"}
 
 
-def test_an_old_leader_is_not_followed_before_the_new_group_has_its_own(recovered: Group) -> None:
+def test_an_old_leader_is_not_followed_even_before_the_new_group_has_a_leader(recovered: Group) -> None:
     raise_old_term(recovered)
 
     for _ in range(5):

@@ -74,7 +74,7 @@ def test_a_flipped_bit_is_refused_wherever_it_is() -> None:
             read(bytes(damaged))
 
 
-def test_bytes_behind_the_end_are_refused() -> None:
+def test_trailing_bytes_after_a_snapshot_are_refused() -> None:
     with pytest.raises(SnapshotCorrupt):
         read(bytes_of(A_SNAPSHOT, b"some state"), b"\x00")
 
@@ -101,7 +101,7 @@ def state_of(file: SnapshotFile) -> bytes:
     return b"".join(reader.state())
 
 
-def test_a_file_that_does_not_exist_is_no_snapshot(tmp_path: Path) -> None:
+def test_a_missing_file_loads_as_no_snapshot(tmp_path: Path) -> None:
     assert SnapshotFile(tmp_path / "snapshot", KEYS).load() is None
 
 
@@ -152,7 +152,7 @@ def test_a_flipped_bit_in_the_file_is_refused_wherever_it_is(tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("small_pieces")
-def test_parts_that_changed_places_are_refused(tmp_path: Path) -> None:
+def test_reordered_snapshot_parts_are_refused(tmp_path: Path) -> None:
     file = a_file(tmp_path, b"some state" * 20)
     whole = (tmp_path / "snapshot").read_bytes()
     slot = snapshot_module._SLOT_BYTES
@@ -206,7 +206,7 @@ def test_an_open_reader_keeps_the_old_snapshot_after_the_file_is_replaced(tmp_pa
     assert b"".join(reader.state()) == b"old"
 
 
-def test_only_its_owner_reads_a_snapshot(tmp_path: Path) -> None:
+def test_a_snapshot_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     a_file(tmp_path, b"state")
 
     assert (tmp_path / "snapshot").stat().st_mode & 0o777 == 0o600

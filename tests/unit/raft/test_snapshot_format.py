@@ -75,12 +75,12 @@ def test_a_snapshot_is_decoded_lazily():
     ],
     ids=range(9),
 )
-def test_a_bad_beginning_is_refused_before_any_state_is_read(stream, message):
+def test_an_invalid_snapshot_header_is_refused_before_any_state_is_read(stream, message):
     with pytest.raises(SnapshotCorrupt, match=message):
         decoded([stream], "it")
 
 
-def test_a_header_may_have_a_mebibyte_and_no_more():
+def test_a_snapshot_header_is_limited_to_one_mebibyte():
     def stream(header_bytes):
         member = pb.RaftMember(node_id="a" * (header_bytes - 10))
         return snapshot_stream(b"", pb.SnapshotHeader(format=1, members=[member]).SerializeToString())
@@ -129,7 +129,7 @@ def test_a_read_may_seek_backwards_and_stops_at_a_piece_boundary(path):
     ],
     ids=range(8),
 )
-def test_loading_says_where_the_damage_is(path, content, message):
+def test_loading_a_damaged_snapshot_reports_the_location_of_the_damage(path, content, message):
     with pytest.raises(SnapshotCorrupt, match=message):
         holding(path, content).load()
 
@@ -189,7 +189,7 @@ def test_resealing_replaces_the_file_only_if_the_key_has_changed(path, key):
     assert SnapshotFile(path, KeyRing(key)).load() == COVERED
 
 
-def test_resealing_without_a_snapshot_makes_none(path):
+def test_resealing_without_a_snapshot_creates_no_file(path):
     SnapshotFile(path, KEYS).reseal()
 
     assert names_in(path.parent) == []

@@ -178,7 +178,7 @@ async def test_a_snapshot_is_restored_in_steps_that_yield_to_the_event_loop(tmp_
         assert rig.names() == ["journal", "snapshot", "watermark"]
 
 
-async def test_a_damaged_snapshot_changes_nothing_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_a_damaged_snapshot_changes_no_state_and_leaves_no_files(tmp_path: Path) -> None:
     data = bytearray(sent(b"state" * 100_000))
     data[250_000] ^= 1
     async with rigged(tmp_path) as rig:
@@ -190,7 +190,9 @@ async def test_a_damaged_snapshot_changes_nothing_and_leaves_nothing(tmp_path: P
         assert rig.names() == ["journal", "watermark"]
 
 
-async def test_a_state_that_the_machine_refuses_stops_the_manager_and_is_not_kept(tmp_path: Path) -> None:
+async def test_a_snapshot_that_the_state_machine_refuses_stops_the_manager_and_is_not_kept(
+    tmp_path: Path,
+) -> None:
     async with rigged(tmp_path) as rig:
         rig.machine.refuses = True
 
@@ -262,7 +264,7 @@ async def test_an_unfinished_snapshot_is_discarded_when_another_arrives(tmp_path
         assert rig.names() == ["journal", "snapshot", "watermark"]
 
 
-async def test_a_snapshot_is_sent_to_its_end_although_a_newer_one_replaced_it(tmp_path: Path) -> None:
+async def test_a_snapshot_transfer_completes_although_a_newer_snapshot_replaced_it(tmp_path: Path) -> None:
     state = random.Random(2).randbytes(350_000)
     async with rigged(tmp_path) as rig:
         rig.files.snapshot_file.write(COVERED, [state])

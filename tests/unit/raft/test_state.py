@@ -82,7 +82,7 @@ def test_a_new_manager_is_an_idle_follower_without_a_thread():
         assert set(threading.enumerate()) <= threads
 
 
-def test_a_manager_alone_leads_at_once():
+def test_a_single_manager_becomes_leader_immediately():
     with started(founded("n2")) as n2:
         assert n2.node.is_leader
 
@@ -164,7 +164,7 @@ def test_a_checksum_covers_only_the_first_256_bytes_of_a_command():
         (Change.RESET, "n2", {"n2": "new"}),
     ],
 )
-def test_each_kind_of_change_has_its_effect_on_the_members(action, name, expected):
+def test_each_kind_of_membership_change_updates_the_members(action, name, expected):
     change = Change(action=action, member=member(name, "new"))
 
     assert members_after(change, {"n1": "a", "n2": "b", "n3": "c"}) == expected
@@ -220,7 +220,7 @@ def test_only_non_members_of_an_older_generation_are_ignored(sender, generation,
     ("members", "needed"),
     [("n1 n2", "n1"), ("n1 n2 n3", "n3"), ("n1 n2 n3 n4", "n3 n1"), ("n1 n2 n3 n4 n5 n6 n7", "n1 n3 n4")],
 )
-def test_it_takes_more_than_half_of_the_members_to_elect_and_to_commit(members, needed):
+def test_elections_and_commits_need_a_majority_of_the_members(members, needed):
     *others, last = needed.split()
     with started(founded(members)) as n2:
         n2.answers = dict.fromkeys(others, confirms)
@@ -256,7 +256,7 @@ def test_a_new_member_that_was_no_learner_has_confirmed_nothing():
 
 
 @pytest.mark.parametrize(("confirmed", "previous"), [(5, 5), (0, 7)])
-def test_a_reconnected_follower_is_at_once_sent_what_follows_its_last_confirmation(confirmed, previous):
+def test_a_reconnected_follower_is_immediately_sent_its_unconfirmed_entries(confirmed, previous):
     with leading() as n2:
         del n2.answers["n1"]
         n2.core.match_index["n1"] = confirmed
@@ -350,7 +350,7 @@ def test_the_timeout_doubles_from_the_third_term_without_a_commit_within_limits(
     ("members", "seconds"),
     [("n1", 1.0), ("n1 n2", 1.0), ("n1 n2 n3", 1.25), ("n1 n2 n3 n4", 1.25), ("n1 n2 n3 n4 n5 n6 n7", 1.75)],
 )
-def test_two_syncs_of_a_typical_disk_are_added_only_during_an_election(members, seconds):
+def test_two_typical_sync_times_are_added_to_the_timeout_only_during_an_election(members, seconds):
     with started(founded(members)) as n2:
         for number, name in enumerate(reversed(members.split()), 1):
             n2.hear(name, sync=pb.SyncNotice(number=1, seconds=number / 8))
@@ -360,7 +360,7 @@ def test_two_syncs_of_a_typical_disk_are_added_only_during_an_election(members, 
         assert n2.core.election_seconds_min == 0.75
 
 
-def test_the_timeout_is_three_times_as_long_as_repeated_stalls():
+def test_repeated_stalls_raise_the_timeout_to_three_times_their_length():
     with started() as n2:
         for _ in range(4):
             n2.hear_leader("n1")

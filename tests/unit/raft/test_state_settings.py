@@ -11,14 +11,14 @@ from swarmlet.raft.state import RaftSettings
 
 
 @pytest.mark.parametrize("config", [pb.RaftConfig(), initial_spec(pb.SwarmInitRequest(), CHECKS).raft])
-def test_defaults_change_nothing(config: pb.RaftConfig) -> None:
+def test_the_default_raft_config_leaves_the_settings_unchanged(config: pb.RaftConfig) -> None:
     assert RaftSettings().tuned(config) == RaftSettings()
 
 
 @pytest.mark.parametrize(
     ("heartbeat", "election", "seconds"), [(1, 30, (0.1, 3)), (2, 5, (0.2, 2)), (-1, 10**9, (0.1, 10))]
 )
-def test_ticks_take_effect_within_safe_bounds(
+def test_tick_settings_take_effect_within_safe_bounds(
     heartbeat: int, election: int, seconds: tuple[float, ...]
 ) -> None:
     config = pb.RaftConfig(heartbeat_tick=heartbeat, election_tick=election, log_entries_for_slow_followers=7)
@@ -43,7 +43,7 @@ def test_the_shortest_timeout_is_at_least_five_heartbeats_of_at_most_a_second(he
     assert (tuned.heartbeat_seconds, tuned.election_seconds_min) == pytest.approx(seconds)
 
 
-def test_ticks_multiply_the_times_that_a_manager_began_with():
+def test_tick_settings_scale_the_managers_initial_timings():
     settings = RaftSettings(heartbeat_seconds=0.25, election_seconds_min=0.75, election_seconds_max=1.5)
 
     assert settings.tuned(pb.RaftConfig(heartbeat_tick=3)) == RaftSettings(0.75, 2.25, 4.5)

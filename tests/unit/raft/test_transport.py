@@ -116,7 +116,7 @@ async def test_reading_pauses_while_the_receivers_inbox_is_full() -> None:
 
 
 @pytest.mark.integration
-async def test_a_peer_that_is_not_there_is_never_connected() -> None:
+async def test_a_peer_that_is_not_listening_is_never_reported_as_connected() -> None:
     a = Events()
     async with relayed() as relay, calling(a) as transport:
         relay.target = "127.0.0.1:1"
@@ -249,7 +249,7 @@ def _frames(*terms: int) -> bytes:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 7, 1000])
-def test_messages_are_the_same_however_the_bytes_come_in(size: int) -> None:
+def test_messages_are_decoded_the_same_however_the_bytes_are_split(size: int) -> None:
     b = Events()
     stream, end = _accepted(PeerStreams(b.on_message))
     data = _frames(*range(1, 40))

@@ -205,7 +205,7 @@ def test_messages_are_sent_in_the_released_format_only_to_peers_that_accepted():
     ("waiting_bytes", "frame_bytes_max", "is_sent"),
     [(67_108_858, 6, True), (67_108_859, 6, False), (70_000_000, 6, False), (0, 5, False), (30, 7, True)],
 )
-def test_a_connection_ends_rather_than_hold_over_64_mebibytes_or_a_frame_that_is_too_large(
+def test_a_connection_is_closed_on_over_64_mebibytes_queued_or_an_oversized_frame(
     monkeypatch, waiting_bytes, frame_bytes_max, is_sent
 ):
     monkeypatch.setattr(transport_module, "MESSAGE_BYTES_MAX", frame_bytes_max)
@@ -225,7 +225,7 @@ def test_a_connection_ends_rather_than_hold_over_64_mebibytes_or_a_frame_that_is
 # ---- the receiver
 
 
-def test_a_peers_host_is_that_of_its_present_connection():
+def test_a_peers_host_is_taken_from_its_current_connection():
     streams = PeerStreams(lambda *_: None)
     assert streams.host_of("a") == ""
     former = End(streams.accept("a"), "192.0.2.1")
@@ -247,7 +247,7 @@ def test_closing_ends_every_connection_that_has_not_ended_by_itself():
     assert [(end.written, end.is_aborted) for end in ends] == [(b"\x01", False), *[(b"\x01", True)] * 2]
 
 
-async def test_reading_pauses_once_each_time_that_the_inbox_is_full():
+async def test_reading_pauses_once_each_time_the_inbox_fills():
     room = None
     end = End(PeerStreams(lambda *_: room).accept("a"))
     end.protocol.data_received(TERM_7)

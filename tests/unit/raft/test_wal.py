@@ -114,7 +114,7 @@ def test_a_new_term_without_a_vote_clears_the_stored_vote(tmp_path: Path) -> Non
     assert reopened(tmp_path / "journal") == Model(term=3)
 
 
-def test_entries_must_follow_each_other(tmp_path: Path) -> None:
+def test_journal_entries_must_have_consecutive_indexes(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal", KEYS)
     journal.add(b"", 5, 1)
 
@@ -251,7 +251,7 @@ def test_a_crash_that_wrote_the_size_but_not_the_content_is_a_torn_tail(tmp_path
 
 
 @pytest.mark.integration
-def test_a_file_does_not_grow_with_every_frame(tmp_path: Path) -> None:
+def test_the_journal_file_does_not_grow_with_every_frame(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEYS)
     sizes = set()
@@ -386,7 +386,7 @@ def test_a_repeated_frame_is_refused(tmp_path: Path) -> None:
 @pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=300), st.booleans())
-def test_random_bytes_are_refused_or_cut_and_never_anything_else(data: bytes, has_magic: bool) -> None:
+def test_random_bytes_are_always_either_refused_or_truncated(data: bytes, has_magic: bool) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "journal"
         header = FileSeal.new(FILE_MAGIC, KEYS.current).header()
@@ -497,7 +497,7 @@ def test_a_compaction_that_fails_leaves_the_old_file(tmp_path: Path, monkeypatch
     assert [e[1] for e in reopened(path).entries] == [1, 2, 3, 4, 5, 6]
 
 
-def test_compaction_makes_the_file_small(tmp_path: Path) -> None:
+def test_compaction_shrinks_the_journal_file(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEYS)
     for index in range(1, 101):

@@ -191,7 +191,7 @@ OTHER_FORMAT = ": it has format {}, this version reads format 2; start the versi
     ],
     ids=range(10),
 )
-def test_a_file_without_a_good_header_is_refused_as_a_whole(path, content, message):
+def test_a_file_without_a_valid_header_is_refused_entirely(path, content, message):
     assert refusal(path, content) == (message, 0)
 
 
@@ -235,7 +235,7 @@ def test_a_malformed_record_is_refused_with_the_offset_of_its_frame(path, payloa
     ],
     ids=["repeated", "gap", "foreign", "shifted", "hole", "false magic, odd", "false magic, even"],
 )
-def test_a_whole_frame_in_a_wrong_place_is_refused(path, tail, message):
+def test_an_intact_frame_at_the_wrong_position_is_refused(path, tail, message):
     said, readable_bytes = refusal(path, journal_file(entry(1)) + tail)
 
     assert said.startswith(message)
@@ -266,7 +266,7 @@ def test_a_read_only_open_counts_a_torn_tail_and_does_not_remove_it(path, tail):
     assert names_in(path.parent) == ["journal"]
 
 
-def test_zeros_behind_the_last_frame_are_no_unfinished_write(path):
+def test_zeros_after_the_last_frame_are_not_treated_as_a_torn_write(path):
     with opened(path, journal_file(entry(1)) + bytes(1000)) as journal:
         assert journal.unfinished_bytes == 0
 
@@ -299,7 +299,7 @@ def test_a_watermark_that_is_not_ahead_or_is_about_another_file_is_ignored(path,
         assert len(journal) == 3
 
 
-def test_a_journal_that_ends_before_its_watermark_says_what_is_lost(path):
+def test_a_journal_that_ends_before_its_watermark_reports_what_is_lost(path):
     mark = WatermarkFile(path.with_name("watermark"))
     mark.path.write_bytes(watermark_file(195, 1008))
 
@@ -336,7 +336,7 @@ def test_term_and_vote_wait_for_a_sync_only_if_they_changed(journal, term, vote,
 
 
 @pytest.mark.parametrize(("index", "is_new"), [(1005, True), (1006, False), (1007, True)])
-def test_the_commit_index_is_noted_only_if_it_changed(path, index, is_new):
+def test_the_commit_index_is_recorded_only_if_it_changed(path, index, is_new):
     with opened(path, journal_file(THREE + record(4, u64(1006)))) as journal:
         journal.commit_index = index
         journal.note_commit()
@@ -351,7 +351,7 @@ def test_an_entry_that_does_not_follow_the_last_is_refused(journal, index):
 
 
 @pytest.mark.parametrize(("index", "left"), [(1005, []), (1006, [1005]), (1007, [1005, 1006])])
-def test_truncation_drops_an_entry_and_those_behind_it_also_on_disk(path, journal, index, left):
+def test_truncation_drops_an_entry_and_all_later_ones_also_on_disk(path, journal, index, left):
     journal.truncate_from(index)
     journal.sync()
 
@@ -367,7 +367,7 @@ def test_truncation_drops_an_entry_and_those_behind_it_also_on_disk(path, journa
         (1, 3, [3], True),
     ],
 )
-def test_a_file_may_shrink_once_entries_are_forgotten(path, first, index, left, may_shrink):
+def test_the_journal_file_may_shrink_once_entries_are_compacted(path, first, index, left, may_shrink):
     with opened(path, journal_file(entry(first) + entry(first + 1) + entry(first + 2))) as journal:
         journal.forget_before(index)
 
@@ -421,7 +421,7 @@ def test_a_rewritten_file_takes_the_journals_place_only_when_it_is_finished(path
     assert (on_disk(path), journal.dirty, journal.may_shrink) == ([1007], False, False)
 
 
-def test_entries_forgotten_during_a_rewrite_make_another_rewrite_due(journal):
+def test_entries_compacted_during_a_rewrite_make_another_rewrite_due(journal):
     rewrite = written(journal)
     journal.forget_before(1007)
     assert not journal.may_shrink

@@ -34,7 +34,9 @@ def last_index(directory: Path) -> int:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("filler", [b"", b"\0", b"\xff"])
-def test_every_loss_of_synced_bytes_is_refused_and_left_as_it_is(tmp_path: Path, filler: bytes) -> None:
+def test_a_journal_that_lost_synced_bytes_is_refused_and_left_unmodified(
+    tmp_path: Path, filler: bytes
+) -> None:
     end = write(tmp_path, 1, 2, 3)
     path = tmp_path / "journal"
     whole = path.read_bytes()[:end]
@@ -76,14 +78,14 @@ def test_a_write_that_was_never_synced_is_moved_aside(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", bytes(52), b"\xff" * 52])
-def test_a_watermark_that_a_power_loss_tore_is_ignored(tmp_path: Path, content: bytes) -> None:
+def test_a_watermark_torn_by_a_power_loss_is_ignored(tmp_path: Path, content: bytes) -> None:
     write(tmp_path, 1, 2)
     (tmp_path / "watermark").write_bytes(content)
 
     assert last_index(tmp_path) == 2
 
 
-def test_a_journal_that_a_version_without_watermarks_rewrote_opens(tmp_path: Path) -> None:
+def test_a_journal_rewritten_by_a_version_without_watermarks_can_be_opened(tmp_path: Path) -> None:
     write(tmp_path, *range(1, 30))
     journal = Journal(tmp_path / "journal", KEYS)
     journal.clear()
@@ -107,7 +109,7 @@ def test_a_commit_costs_one_disk_sync(tmp_path: Path, monkeypatch: pytest.Monkey
     assert len(syncs) == 1
 
 
-def test_salvage_keeps_what_is_before_damage_in_the_middle(tmp_path: Path) -> None:
+def test_salvage_keeps_the_entries_before_damage_in_the_middle_of_the_journal(tmp_path: Path) -> None:
     readable = write(tmp_path, 1, 2)
     write(tmp_path, 3, 4, 5)
     content = bytearray((tmp_path / "journal").read_bytes())

@@ -22,7 +22,7 @@ async def test_calls_run_one_after_the_other_in_a_thread_of_their_own() -> None:
     await worker.stop()
 
 
-async def test_what_a_call_raises_is_raised_to_the_caller_and_the_next_call_runs() -> None:
+async def test_a_calls_exception_reaches_the_caller_and_the_next_call_runs() -> None:
     worker = Worker("test")
 
     def fail() -> None:
