@@ -104,7 +104,7 @@ async def test_a_task_with_the_desired_state_ready_is_prepared_but_not_started(t
         await manager.until_state(task, RUNNING)
 
 
-async def test_a_task_that_is_stopped_while_it_is_held_never_starts(tmp_path: Path) -> None:
+async def test_a_task_stopped_while_held_in_the_ready_state_never_starts(tmp_path: Path) -> None:
     manager, runtime, task = FakeManager(), SimulatedRuntime("h"), assigned(pb.TASK_STATE_READY)
     starts = []
     runtime.check_may_start = starts.append
@@ -143,7 +143,7 @@ async def test_an_older_assignment_does_not_start_a_task_whose_desired_state_is_
     assert runtime.starts == []
 
 
-async def test_a_task_that_is_removed_leaves_nothing(tmp_path: Path) -> None:
+async def test_a_removed_task_leaves_nothing_on_the_node(tmp_path: Path) -> None:
     manager, runtime, task = FakeManager(), SimulatedRuntime("h"), assigned()
 
     async with an_agent(manager, runtime, tmp_path):
@@ -157,7 +157,7 @@ async def test_a_task_that_is_removed_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-async def test_a_node_that_leaves_also_removes_what_it_was_about_to_remove(tmp_path: Path) -> None:
+async def test_a_node_that_leaves_the_swarm_completes_its_pending_task_removals(tmp_path: Path) -> None:
     manager, orphan, task = FakeManager(), assigned(), assigned()
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(stop_seconds=60.0))
     async with an_agent(manager, runtime, tmp_path / "old"):
@@ -282,7 +282,7 @@ async def test_a_new_heartbeat_period_takes_effect_at_once(tmp_path: Path) -> No
         await manager.until(lambda: manager.heartbeats >= 4)
 
 
-async def test_what_tasks_use_is_reported_as_often_as_the_manager_says(tmp_path: Path) -> None:
+async def test_task_resource_usage_is_reported_at_the_interval_set_by_the_manager(tmp_path: Path) -> None:
     manager, runtime, task = FakeManager(), SimulatedRuntime("h"), assigned()
     runtime.cpus_used = 0.5
 
@@ -503,7 +503,7 @@ async def test_addresses_of_a_running_task_are_reported_as_the_network_exposes_t
 
 
 @pytest.mark.integration
-async def test_logs_are_sent_to_whoever_subscribes(tmp_path: Path) -> None:
+async def test_logs_are_sent_to_their_subscriber(tmp_path: Path) -> None:
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=("one", "two")))
     manager, task = FakeManager(), assigned()
 
@@ -611,7 +611,7 @@ async def test_an_unexpected_exception_ends_the_session_but_not_the_agent(
         await manager.until_state(task, RUNNING)
 
 
-async def test_a_follower_gets_the_lines_of_a_task_that_its_node_has_not_heard_of_yet(tmp_path: Path) -> None:
+async def test_a_log_follower_gets_the_lines_of_a_task_not_yet_assigned_to_the_agent(tmp_path: Path) -> None:
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=("one",)))
     manager, task = FakeManager(), assigned()
     options = pb.LogOptions(stdout=True, tail=-1, follow=True)
@@ -878,7 +878,7 @@ async def test_a_one_off_task_ends_with_its_clients_session_or_daemon(tmp_path, 
     ("task", "reason"),
     [(_a_run(), "no such user"), (assigned(pb.TASK_STATE_READY), "the task does not wait for a client")],
 )
-async def test_a_client_learns_why_a_task_does_not_start_for_it(tmp_path, task, reason):
+async def test_a_client_gets_the_reason_why_its_one_off_task_does_not_start(tmp_path, task, reason):
     manager, runtime = (
         FakeManager(),
         SimulatedRuntime("h", behaviour=lambda _: Behaviour(fail_start="no such user")),
@@ -913,7 +913,7 @@ async def test_a_detached_command_ends_its_call_at_once(tmp_path, monkeypatch, e
     assert [each.exec for each in manager.answers[1:]] == [pb.ExecOutput(**each) for each in rest]
 
 
-async def test_a_call_of_a_newer_manager_is_refused(tmp_path):
+async def test_an_unknown_call_from_a_newer_manager_is_refused(tmp_path):
     manager = FakeManager()
 
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path):
@@ -955,7 +955,7 @@ async def test_the_node_description_includes_the_fields_that_the_daemon_supplies
     assert described.data_path.interface == "wg0" and infos
 
 
-def test_an_agent_knows_for_how_long_it_has_had_no_session(tmp_path):
+def test_an_agent_tracks_how_long_it_has_been_without_a_session(tmp_path):
     async def story():
         manager = FakeManager()
         manager.error = Unavailable("no manager answers")
@@ -970,7 +970,7 @@ def test_an_agent_knows_for_how_long_it_has_had_no_session(tmp_path):
     run_virtually(story)
 
 
-def test_an_agent_is_idle_once_its_tasks_have_ended_and_the_managers_know(tmp_path):
+def test_an_agent_is_idle_once_its_tasks_have_ended_and_their_statuses_are_confirmed(tmp_path):
     async def story():
         manager, task, found = FakeManager(), assigned(), []
         async with an_agent(manager, SimulatedRuntime("h"), tmp_path) as agent:

@@ -30,7 +30,7 @@ def test_an_adopted_task_that_was_replaced_meanwhile_is_not_started(tmp_path):
     assert run_virtually(main) == []
 
 
-def test_a_node_with_many_open_commands_still_answers(tmp_path):
+def test_a_node_with_many_open_commands_still_responds_to_calls(tmp_path):
     async def main():
         manager = FakeManager()
         async with an_agent(manager, SimulatedRuntime("h"), tmp_path):

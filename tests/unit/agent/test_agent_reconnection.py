@@ -67,7 +67,7 @@ async def test_an_agent_requests_the_full_table_if_it_lacks_a_service_marked_as_
     assert not manager.hellos[1].nodes_digest
 
 
-async def test_checked_after_is_carried_into_the_next_status_of_a_task(tmp_path: Path) -> None:
+async def test_the_checked_after_field_is_carried_into_a_tasks_next_status(tmp_path: Path) -> None:
     manager, task = FakeManager(), assigned(pb.TASK_STATE_READY)
     info = pb.SessionInfo(heartbeat_period_ns=10**9)
     info.node.status.returned_at.FromSeconds(1000)

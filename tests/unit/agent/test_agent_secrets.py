@@ -17,7 +17,7 @@ from tests.unit.runtime.builders import eventually
 RUNNING = pb.TASK_STATE_RUNNING
 
 
-async def test_secrets_may_come_before_the_tasks_that_need_them(tmp_path: Path) -> None:
+async def test_secrets_may_arrive_before_the_tasks_that_need_them(tmp_path: Path) -> None:
     manager, secret, service = FakeManager(), a_secret(data=b"ahead"), a_service()
     service.spec.task_template.container_spec.secrets.add(secret_id=secret.id)
     task = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=NODE_ID)
@@ -98,7 +98,7 @@ class _ControllerWithFiles(SimulatedController):
         (Behaviour(reject="no such image"), pb.TASK_STATE_REJECTED),
     ],
 )
-async def test_a_task_that_has_ended_keeps_no_files_while_it_is_history(
+async def test_an_ended_task_kept_as_history_has_no_secret_files(
     tmp_path: Path, behaviour: Behaviour, state: pb.TaskState.ValueType
 ) -> None:
     manager, runtime, task = FakeManager(), _RuntimeWithFiles(behaviour), assigned()
@@ -109,7 +109,7 @@ async def test_a_task_that_has_ended_keeps_no_files_while_it_is_history(
         await eventually(runtime.have_none)
 
 
-async def test_a_task_that_vanished_with_its_host_keeps_no_files(tmp_path: Path) -> None:
+async def test_a_task_that_vanished_with_its_host_keeps_no_secret_files(tmp_path: Path) -> None:
     manager, runtime, task = FakeManager(), _RuntimeWithFiles(Behaviour()), assigned()
     async with an_agent(manager, runtime, tmp_path):
         manager.assign(task, complete=True)

@@ -61,7 +61,7 @@ async def test_the_tail_does_not_cut_the_lines_of_a_task_that_starts_later(tmp_p
     assert sum(len(batch.lines) for batch in manager.log_batches) == 1
 
 
-async def test_the_end_of_the_history_is_found_by_one_line_of_the_requested_streams(
+async def test_the_end_of_the_log_history_is_found_by_reading_one_line_of_the_requested_streams(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager, runtime = (
@@ -101,7 +101,7 @@ async def test_a_batch_is_bounded_both_in_lines_and_in_bytes(
 
 
 @pytest.mark.parametrize("follow", [False, True])
-async def test_a_hung_engine_is_reported_and_only_a_follower_waits_for_it(
+async def test_a_hung_engine_is_reported_and_only_a_log_follower_waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, follow: bool
 ) -> None:
     manager, runtime = FakeManager(), SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=("one",)))

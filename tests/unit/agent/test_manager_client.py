@@ -245,7 +245,7 @@ def with_stream(dial):
     )
 
 
-def test_a_busy_manager_gets_more_time_for_each_handshake():
+def test_the_handshake_timeout_grows_with_each_attempt_on_a_busy_manager():
     async def story():
         link, clock, waits = with_stream(lambda *_: asyncio.Future()), asyncio.get_running_loop().time, []
         for _ in range(6):
@@ -273,7 +273,7 @@ def test_a_session_falls_back_to_grpc_only_if_the_stream_was_recently_unreachabl
     run_virtually(story)
 
 
-def test_a_lost_connection_to_a_manager_that_may_lead_is_made_again(run):
+def test_the_agent_reconnects_to_a_manager_that_may_be_the_leader(run):
     async def story(managers):
         for _ in range(2):
             await asyncio.sleep(2 * STANDBY_SECONDS_MAX)

@@ -26,14 +26,14 @@ def start_all(queue, ranked, seconds=1):
 
 @pytest.mark.parametrize(("processors", "permits"), [(1, 4), (8, 8), (64, 12)])
 @in_exact_time
-async def test_the_number_of_permits_follows_the_processors(processors, permits):
+async def test_the_number_of_start_permits_depends_on_the_cpu_count(processors, permits):
     waits = await asyncio.gather(*start_all(StartQueue(processors), ranks(permits + 1)))
 
     assert waits == [0] * permits + [1]
 
 
 @in_exact_time
-async def test_additional_replicas_come_last_and_held_tasks_before_them():
+async def test_additional_replicas_start_last_and_held_tasks_just_before_them():
     ranked = [
         rank._replace(is_additional=rank.arrival < 4, is_held=4 <= rank.arrival < 8) for rank in ranks(12)
     ]
@@ -42,7 +42,7 @@ async def test_additional_replicas_come_last_and_held_tasks_before_them():
 
 
 @in_exact_time
-async def test_a_waiting_task_moves_up_when_its_service_loses_its_last_replica():
+async def test_a_waiting_task_gains_priority_when_its_service_loses_its_last_replica():
     ranked = [rank._replace(is_additional=True) for rank in ranks(12)]
     starts = start_all(StartQueue(), ranked)
     await asyncio.sleep(0.5)
@@ -53,7 +53,7 @@ async def test_a_waiting_task_moves_up_when_its_service_loses_its_last_replica()
 
 
 @in_exact_time
-async def test_a_slow_step_loses_its_permit_and_does_not_return_it_twice():
+async def test_a_slow_start_step_loses_its_permit_and_does_not_release_it_twice():
     queue = StartQueue()
     slow = start_all(queue, ranks(3), seconds=6.5)
     await asyncio.sleep(6)

@@ -10,7 +10,7 @@ from tests.sim.harness.world.clock import run_virtually
 USAGE = Usage(1.5, 100, 200, 1)
 
 
-def test_tasks_that_were_measured_in_time_are_reported():
+def test_stats_are_reported_for_the_tasks_measured_before_the_timeout():
     def machine(seconds):
         return Mock(controller=Mock(usage=lambda: asyncio.sleep(seconds, USAGE)))
 

@@ -48,7 +48,7 @@ def test_a_damaged_table_file_is_ignored(tmp_path: Path, content: bytes) -> None
     assert TableFile(tmp_path / "endpoints", "boot-1").load() is None
 
 
-def test_a_table_that_cannot_be_written_is_no_error(tmp_path: Path) -> None:
+def test_a_failed_write_of_the_table_file_raises_no_error(tmp_path: Path) -> None:
     file = TableFile(tmp_path / "missing" / "endpoints", "boot-1")
 
     file.save(TABLE)

@@ -11,7 +11,7 @@ from swarmlet.agent.task_store import FileTaskStore
 from tests.builders import a_service, a_task
 
 
-def test_what_was_put_is_loaded_until_it_is_removed(tmp_path: Path) -> None:
+def test_a_stored_task_is_loaded_until_it_is_removed(tmp_path: Path) -> None:
     journal = FileTaskStore(tmp_path)
     kept, removed = a_task(a_service()), a_task(a_service())
 

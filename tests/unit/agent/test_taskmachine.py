@@ -159,7 +159,7 @@ async def test_a_program_without_routes_that_exits_at_once_is_still_reported_as_
 
 @pytest.mark.parametrize("desired", [RUNNING, COMPLETE])
 @in_exact_time
-async def test_a_task_waits_in_ready_until_it_is_to_run(desired):
+async def test_a_task_waits_in_the_ready_state_until_its_desired_state_is_running(desired):
     node = Node(task_in(desired=ACCEPTED))
     await node.after()
     node.machine.desire(READY)
@@ -245,7 +245,7 @@ async def test_a_lost_task_fails_and_does_not_run_again():
 
 
 @in_exact_time
-async def test_a_task_keeps_running_if_its_machine_is_cancelled():
+async def test_a_task_keeps_running_if_its_state_machine_is_cancelled():
     node = Node()
     await node.after()
 
@@ -272,7 +272,7 @@ async def test_a_task_whose_client_was_connected_to_an_earlier_daemon_is_stopped
 
 
 @in_exact_time
-async def test_the_task_of_a_client_starts_only_for_that_client():
+async def test_a_one_off_task_starts_only_for_its_own_client():
     node = Node(task_in(one_off=pb.ONE_OFF_RUN), start_seconds=1)
     status = await node.after(60)
     assert (status.state, status.wait_reason) == (READY, "waits for its client to connect")
@@ -291,7 +291,7 @@ async def test_the_task_of_a_client_starts_only_for_that_client():
     ],
 )
 @in_exact_time
-async def test_a_client_learns_why_its_task_has_not_started(desired, behaviour, error):
+async def test_a_client_gets_the_reason_why_its_task_has_not_started(desired, behaviour, error):
     node = Node(task_in(desired=desired, one_off=pb.ONE_OFF_RUN), **behaviour)
 
     with pytest.raises(TaskFailed, match=error):
@@ -400,7 +400,7 @@ async def test_oom_kills_are_added_to_the_status():
 
 
 @in_exact_time
-async def test_an_unhealthy_replica_keeps_running_and_may_recover_again_and_again():
+async def test_an_unhealthy_replica_keeps_running_and_may_recover_repeatedly():
     node = Node()
     await node.after()
 
@@ -465,7 +465,7 @@ async def test_a_task_fails_if_it_is_lost_while_it_is_unhealthy():
 
 
 @in_exact_time
-async def test_a_routed_task_is_starting_until_it_listens_and_says_what_it_waits_for(server):
+async def test_a_routed_task_is_starting_until_it_listens_and_reports_its_wait_reason(server):
     node = Node(task_in(endpoint=ROUTED))
     closed = "nothing accepts connections on port 80 (the task listens on no port)"
     status = await node.after(6)
@@ -527,7 +527,7 @@ async def test_a_closed_port_of_an_adopted_or_unrouted_task_only_makes_it_not_re
 
 
 @in_exact_time
-async def test_a_task_is_stopping_from_the_order_until_its_end_is_confirmed():
+async def test_a_task_is_stopping_from_the_stop_request_until_its_end_is_confirmed():
     node = Node(stop_seconds=1)
     node.controller.terminate = taking(1)
     await node.after()
@@ -540,7 +540,7 @@ async def test_a_task_is_stopping_from_the_order_until_its_end_is_confirmed():
 
 
 @in_exact_time
-async def test_a_task_starts_only_after_all_predecessors_and_says_what_they_wait_for():
+async def test_a_task_starts_only_after_all_predecessors_and_reports_their_wait_reason():
     first, second = Node(with_grace_period(60), stop_seconds=20), Node(run_seconds=0.001)
     first.controller.wait_reason = lambda: "waits for the engine"
     second.controller.terminate = taking(40)
@@ -600,7 +600,7 @@ async def test_open_requests_delay_the_stop_for_the_grace_period_and_at_most_30_
     ],
 )
 @in_exact_time
-async def test_a_kill_is_reported_only_if_it_ended_a_whole_grace_period(
+async def test_a_kill_is_reported_only_if_the_full_grace_period_elapsed(
     grace_period, stop_seconds, exit_code, is_killed
 ):
     node = Node(with_grace_period(grace_period))
@@ -708,7 +708,7 @@ async def test_the_reason_of_a_wait_is_reported_after_five_seconds_and_then_when
     ],
 )
 @in_exact_time
-async def test_a_slow_start_is_explained_by_the_runtime_or_by_the_routes(is_router, of_runtime, reason):
+async def test_a_slow_start_reports_a_reason_from_the_runtime_or_the_routes(is_router, of_runtime, reason):
     node = Node(task_in(endpoint={"spec": {"is_router": is_router}}), start_seconds=10)
     node.controller.wait_reason = lambda: of_runtime
 
@@ -716,7 +716,7 @@ async def test_a_slow_start_is_explained_by_the_runtime_or_by_the_routes(is_rout
 
 
 @in_exact_time
-async def test_a_task_that_is_alive_after_its_nodes_return_says_so_in_all_later_statuses():
+async def test_a_task_found_alive_after_its_nodes_return_is_marked_alive_in_later_statuses():
     node = Node(run_seconds=60)
     before = await node.after()
     node.fail("is_alive", times=2)

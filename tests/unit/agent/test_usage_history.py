@@ -62,7 +62,7 @@ def test_usage_neither_dips_for_a_replaced_task_nor_spikes_for_an_adopted_one() 
     assert samples <= USAGE_POINTS + 1
 
 
-async def test_nodes_are_added_up_and_large_swarms_ask_only_those_with_tasks(monkeypatch) -> None:
+async def test_usage_is_summed_over_nodes_and_large_swarms_query_only_nodes_with_tasks(monkeypatch) -> None:
     web = a_service("web")
     nodes = [a_node(name, id=name) for name in ("one", "two", "away", "idle")]
     tasks = [a_task(web, slot, node_id=node.id) for slot, node in enumerate(nodes[:3], start=1)]

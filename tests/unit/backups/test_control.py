@@ -36,7 +36,9 @@ async def start(fixture, **fields):
         ({"verify": True, "services": ["db"]}, {DB.id + REHEARSAL}),
     ],
 )
-async def test_the_requested_jobs_are_queued_and_a_repeated_call_names_the_same(monkeypatch, request_, keys):
+async def test_requested_backup_jobs_are_queued_and_a_repeated_call_returns_the_same_jobs(
+    monkeypatch, request_, keys
+):
     monkeypatch.setattr(backups, "SERVICES_MAX", 1)
     fixture = make_fixture(*a_swarm_with_backups(), DB, WEB, PLAIN)
 

@@ -24,7 +24,7 @@ async def piped(*outputs, exit_code=0):
     return [call.args[0] for call in restic.write.await_args_list]
 
 
-async def test_a_dump_is_passed_on_in_frames_as_it_comes_and_without_its_warnings(monkeypatch):
+async def test_a_dump_is_streamed_in_frames_without_its_warnings(monkeypatch):
     monkeypatch.setattr(frames, "FRAME_BYTES", 4)
 
     written = await piped((OUT, b"ab"), (ERR, b"notice"), (OUT, b"cd"), (OUT, b"efghi"), (OUT, b"j"))

@@ -53,7 +53,7 @@ async def export(repository, service, **fields):
     return b"".join(each.data for each in answers), answers[0].warning
 
 
-async def test_an_exported_dump_has_a_warning_that_is_embedded_only_in_plain_sql(monkeypatch):
+async def test_the_warning_of_an_exported_dump_is_embedded_only_in_plain_sql(monkeypatch):
     monkeypatch.setattr("swarmlet.backups.restore.dump_sources.HEAD_BYTES", 60)
 
     text, warning = await export(Repository({("1", "/db.dump"): pg_dump()}), "db")

@@ -37,7 +37,7 @@ def planned(name, snapshots, *services):
 @pytest.mark.parametrize(
     "reader", [a_reader("data", stop=True), a_reader("data"), a_reader()], ids=["saves", "off", "unmounted"]
 )
-def test_a_database_s_only_volume_gets_its_newest_backup_of_either_kind(reader):
+def test_a_databases_only_volume_gets_its_newest_dump_or_file_backup(reader):
     services = a_user("db", "data", database="postgres"), reader
 
     assert planned("data", [files_of("data"), DUMP], *services).snapshot.id == "dump"
@@ -45,7 +45,7 @@ def test_a_database_s_only_volume_gets_its_newest_backup_of_either_kind(reader):
 
 
 @pytest.mark.parametrize("policy", [{"stop": True}, {}], ids=["saves", "off"])
-def test_a_dump_does_not_stand_for_the_files_that_another_service_saves(policy):
+def test_a_dump_does_not_substitute_for_files_that_another_service_backs_up(policy):
     services = a_user("db", "data", "uploads", database="postgres"), a_reader("uploads", **policy)
 
     data, uploads = (planned(name, [files_of("uploads"), DUMP], *services) for name in ("data", "uploads"))
@@ -62,14 +62,14 @@ def test_a_dump_that_replaces_the_files_of_a_removed_service_says_how_to_get_the
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(25, "dump"), (35, "files")])
-def test_a_service_s_name_leads_to_the_method_that_it_had_at_that_time(seconds, expected):
+def test_a_service_name_resolves_to_the_backup_method_that_it_had_at_that_time(seconds, expected):
     request = pb.RestoreVolumeRequest(name="db", at={"seconds": seconds})
 
     assert choose_source(make_store().view, [DUMP, files_of("data", 30, "db")], request).id == expected
 
 
 @pytest.mark.parametrize("policy", [{"command": "dump", "restore_command": "load"}, {"database": "postgres"}])
-def test_an_unknown_program_s_dump_warns_of_the_other_files_of_its_only_volume(policy):
+def test_an_unknown_programs_dump_warns_of_the_other_files_in_its_only_volume(policy):
     services = a_user("db", "data", **policy), a_reader("data", stop=True)
 
     plan = planned("data", [files_of("data"), DUMP], *services)
@@ -77,7 +77,7 @@ def test_an_unknown_program_s_dump_warns_of_the_other_files_of_its_only_volume(p
     assert ("only what the dump has put there" in "".join(plan.warnings)) == ("command" in policy)
 
 
-def test_a_dump_stands_for_a_known_database_s_directory_although_another_service_saves_its_files():
+def test_a_dump_covers_a_known_databases_directory_even_if_another_service_saves_its_files():
     database = a_user("db", "data", "logs", database="postgres")
     database.spec.task_template.container_spec.mounts[0].target = "/var/lib/postgresql/data"
 
@@ -89,7 +89,7 @@ def test_a_dump_stands_for_a_known_database_s_directory_although_another_service
     assert (data.snapshot.id, logs.keys) == ("dump", [VolumeKey("logs"), VolumeKey("data")])
 
 
-def test_a_time_before_a_node_s_backups_names_the_oldest_backup_of_that_node():
+def test_the_error_for_a_time_before_a_nodes_backups_names_its_oldest_backup():
     untagged, tagged = files_of("data", 10), files_of("data", 30)
     tagged.node = "a"
     request = pb.RestoreVolumeRequest(name="data", origin="a", at={"seconds": 20})

@@ -115,7 +115,7 @@ def test_an_invalid_repository_url_is_refused_without_quoting_it(url):
         ({"secret": "shared"}, "service web cannot share the secret shared"),
     ],
 )
-def test_settings_of_the_swarm_that_cannot_work_are_refused(settings, reason):
+def test_unusable_swarm_backup_settings_are_refused(settings, reason):
     shared = a_secret("shared", CREDENTIALS)
     view = make_store(
         *a_swarm_with_backups(), a_secret("commented", COMMENTED), shared, a_reader_of(shared)
@@ -172,7 +172,7 @@ def test_a_service_needs_the_swarms_repository_and_does_not_get_its_secret():
         check_service(make_store(cluster, secret).view, a_reader_of(secret).spec)
 
 
-def test_a_dump_that_could_be_loaded_nowhere_is_refused_unless_the_service_has_it_already():
+def test_a_dump_that_cannot_be_loaded_is_refused_unless_the_service_already_has_the_setting():
     service = with_policy(a_service(), database="postgres")
     check_service(make_store(*a_swarm_with_backups(), service).view, service.spec)
 

@@ -26,7 +26,7 @@ from tests.unit.control.fakes import scaled, updated, with_image
 from tests.unit.dashboard.pages import the_pages
 
 
-async def test_a_tab_gets_everything_and_then_what_changes() -> None:
+async def test_a_browser_tab_gets_a_snapshot_and_then_the_changes() -> None:
     service, node = a_service("web"), a_node("one")
     async with the_pages(service, node) as pages:
         await pages.log_in()
@@ -42,7 +42,7 @@ async def test_a_tab_gets_everything_and_then_what_changes() -> None:
             assert [row["image"] for row in change["set"]["service"]] == ["image:2"]
 
 
-async def test_a_tab_resumes_from_a_known_mark_and_otherwise_gets_a_snapshot() -> None:
+async def test_a_tab_resumes_from_a_known_position_and_otherwise_gets_a_snapshot() -> None:
     service = a_service("web", replicas=0)
     async with the_pages(service) as pages:
         await pages.log_in()
@@ -59,7 +59,7 @@ async def test_a_tab_resumes_from_a_known_mark_and_otherwise_gets_a_snapshot() -
 
 
 @pytest.mark.integration
-async def test_a_reader_who_is_too_slow_gets_a_new_snapshot_and_no_queue(monkeypatch) -> None:
+async def test_a_slow_reader_gets_a_new_snapshot_instead_of_queued_changes(monkeypatch) -> None:
     monkeypatch.setattr(feed, "FRAMES_KEPT", 3)
     service = a_service("web", replicas=0)
     async with the_pages(service) as pages:
@@ -184,7 +184,7 @@ def test_tasks_are_scanned_only_once_for_all_down_nodes() -> None:
     assert rows.reads == 1
 
 
-async def test_of_more_log_lines_than_a_tab_takes_it_gets_the_newest_and_how_many_are_missing() -> None:
+async def test_on_log_overflow_a_tab_gets_the_newest_lines_and_the_number_of_dropped_lines() -> None:
     async def output():
         for batch in range(4):
             lines = [pb.LogLine(data=f"{batch}.{number}".encode()) for number in range(2_500)]

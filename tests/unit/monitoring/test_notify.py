@@ -71,14 +71,14 @@ def test_a_new_cause_is_posted_while_an_older_one_is_open() -> None:
     assert (posts, stored.title) == ([(10, WARNING), (70, WARNING)], paused.title)
 
 
-def test_causes_that_take_turns_are_posted_once_each_and_brief_ones_never() -> None:
+def test_alternating_causes_are_posted_once_each_and_brief_ones_never() -> None:
     def problems_at(now):
         return [replace(SLOW, cause_id=str(now) if now % 60 == 59 else str(now // 30 % 2))]
 
     assert posts_of(problems_at, 1000)[0] == [(10, WARNING), (40, WARNING)]
 
 
-def test_what_an_older_leader_has_posted_is_not_repeated() -> None:
+def test_a_problem_posted_by_a_previous_leader_is_not_posted_again() -> None:
     stored = [pb.NotifiedProblem(kind=SLOW.kind, id=SLOW.id, severity=WARNING, title=SLOW.title)]
     watching = Tracker()
 
@@ -88,7 +88,7 @@ def test_what_an_older_leader_has_posted_is_not_repeated() -> None:
     assert not stored[0].is_pending
 
 
-def test_a_problem_that_becomes_a_consequence_is_not_called_resolved() -> None:
+def test_a_problem_folded_into_another_is_not_posted_as_resolved() -> None:
     node = Problem(CRITICAL, "node", "one", "Node one is down", "Silent.", consequences=(DOWN,))
 
     posts, (_, stored) = posts_of(lambda now: [DOWN if now < 30 else node], 200)
@@ -113,11 +113,11 @@ def test_a_consequence_that_briefly_outlasts_its_cause_is_not_posted() -> None:
     assert posts == [(10, CRITICAL), (134, "resolved")]
 
 
-def test_a_moments_problem_is_not_posted() -> None:
+def test_a_short_lived_problem_is_not_posted() -> None:
     assert posts_of(lambda now: [DOWN] * (now % 100 < 6), 1000)[0] == []
 
 
-def test_new_leaders_repeat_nothing() -> None:
+def test_a_new_leader_repeats_no_notification() -> None:
     posts, _ = posts_of(lambda now: [DOWN] * (now < 200), 400, new_leader_every=30)
 
     assert [what for _, what in posts] == [CRITICAL, "resolved"]
@@ -144,7 +144,7 @@ def test_a_thousand_lost_nodes_are_all_posted_in_bounded_parts() -> None:
     assert len(posts_of(lambda now: lost, 20)[0]) == 1000
 
 
-def test_the_text_fits_every_service_and_mentions_nobody() -> None:
+def test_the_notification_text_fits_every_chat_services_limit_and_mentions_nobody() -> None:
     news = [pb.NotifiedProblem(title=f"<!channel> {n}", reason="😀" * 400) for n in range(10)]
 
     body = webhook.payload("swarm", "manager1", news)
@@ -155,7 +155,7 @@ def test_the_text_fits_every_service_and_mentions_nobody() -> None:
     assert all("\nSwarm swarm, led by manager1" in body[key] for key in ("text", "content", "message"))
 
 
-def test_users_text_is_no_markdown_in_discord() -> None:
+def test_user_supplied_text_is_not_rendered_as_markdown_in_discord() -> None:
     news = [pb.NotifiedProblem(title="web fails", reason="``` [click](https://example.test) `")]
 
     before, inside, after = webhook.payload("swarm", "manager1", news)["content"].split("```")
@@ -246,7 +246,7 @@ async def test_a_post_is_retried_and_the_next_leader_posts_only_the_resolution(q
     assert [each["status"] for body in (first, second) for each in body["problems"]] == ["new", "resolved"]
 
 
-async def test_a_post_trusts_the_authorities_that_the_system_has_by_then(tmp_path, monkeypatch) -> None:
+async def test_a_post_uses_the_systems_current_trusted_certificate_authorities(tmp_path, monkeypatch) -> None:
     now = datetime.now(UTC)
     root = RootCA.create(now)
     issued = sign_with_root(root, "localhost", now)
@@ -269,7 +269,7 @@ async def test_a_post_trusts_the_authorities_that_the_system_has_by_then(tmp_pat
         await webhook.post(f"https://localhost:{server.port}/", {})
 
 
-async def test_the_url_is_in_no_log_error_or_response(quick) -> None:
+async def test_the_notification_url_appears_in_no_log_error_or_response(quick) -> None:
     fixture = make_fixture(a_cluster(feature_level=3), a_node("lost", state=pb.NODE_STATE_DOWN))
     with pytest.raises(InvalidArgument) as refusal:
         await set_url(fixture, "ftp://hush/hush")

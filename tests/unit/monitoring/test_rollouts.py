@@ -73,7 +73,7 @@ def test_an_old_task_on_a_lost_node_is_not_counted_as_running():
     assert rollout_of(updating(), lost, task_of(BEFORE, 2))["old"] == 1
 
 
-def test_tasks_are_marked_while_an_update_is_under_way_and_no_longer():
+def test_tasks_are_marked_only_while_an_update_is_in_progress():
     view_model = ViewModel()
     told(view_model, NODE, BEFORE, task_of(BEFORE, 1))
 

@@ -39,7 +39,9 @@ def test_the_failure_reason_is_written_before_the_socket_is_removed(
 
 
 @pytest.mark.integration
-def test_a_command_never_reads_half_a_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_never_reads_a_partly_written_failure_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket")
     reasons = iter(["the disk is full", "the disk is gone"])
 

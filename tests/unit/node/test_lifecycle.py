@@ -84,7 +84,7 @@ async def test_leave_completes_even_if_its_caller_is_cancelled(tmp_path: Path) -
     await node.stop()
 
 
-async def test_a_locked_manager_that_leaves_takes_the_networks_of_the_swarm_out_of_the_kernel(
+async def test_a_locked_manager_that_leaves_removes_the_swarms_networks_from_the_kernel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket")
@@ -124,7 +124,7 @@ async def test_a_locked_manager_that_leaves_takes_the_networks_of_the_swarm_out_
     await node.stop()
 
 
-async def test_containers_end_when_a_node_runs_its_tasks_as_processes_from_now_on(tmp_path: Path) -> None:
+async def test_containers_are_stopped_when_a_node_switches_to_the_process_runtime(tmp_path: Path) -> None:
     labels = {"com.docker.swarm.task.id": "task1", "com.docker.swarm.task.name": "web.1.task1"}
     containers = [{"Id": "c1", "State": "running", "Names": ["/web.1.task1"], "Labels": labels}]
     state = {"Status": "running", "Running": True, "Pid": 1, "ExitCode": 0}
@@ -162,7 +162,7 @@ async def test_a_switch_to_the_process_runtime_only_warns_if_the_engine_is_unrea
     await node.stop()
 
 
-async def test_processes_end_when_a_node_runs_its_tasks_as_containers_from_now_on(tmp_path: Path) -> None:
+async def test_processes_are_stopped_when_a_node_switches_to_the_docker_runtime(tmp_path: Path) -> None:
     node = a_node_that_ran("process", tmp_path, runtime="docker", docker_host=f"unix://{tmp_path}/d.sock")
     before = ProcessRuntime(
         tmp_path / "state/worker/processes", owner=HERE.node_id, hostname="host1", environment={}
@@ -265,7 +265,7 @@ async def test_a_join_that_cannot_save_its_membership_is_undone(tmp_path, monkey
 
 
 @pytest.mark.parametrize("others", [(), ("10.0.0.2:2377",)])
-async def test_a_locked_manager_that_leaves_warns_if_others_count_its_vote(tmp_path, monkeypatch, others):
+async def test_a_locked_manager_that_leaves_warns_if_it_is_still_a_raft_voter(tmp_path, monkeypatch, others):
     node = make_node(DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket"))
     node._locked = Membership("one", "cluster", "10.0.0.1:2377", ("10.0.0.1:2377", *others))
     monkeypatch.setattr(node, "_make_runtime", AsyncMock())
@@ -405,7 +405,9 @@ def a_node_that_joins(
 
 
 @pytest.mark.parametrize(("flag", "expected"), [("", "renamed"), ("given", "given")])
-async def test_a_node_follows_its_hosts_name_unless_it_was_given_one(tmp_path, monkeypatch, flag, expected):
+async def test_a_node_follows_hostname_changes_unless_it_has_a_configured_name(
+    tmp_path, monkeypatch, flag, expected
+):
     node = a_node_that_ran("process", tmp_path, runtime="process", hostname=flag)
     runtime = await node._make_runtime(HERE)
 

@@ -33,7 +33,7 @@ except ValueError:
 
 
 @pytest.mark.parametrize("log_format", ["json", "text"])
-def test_an_exception_is_logged_without_the_values_that_its_functions_had(log_format: str) -> None:
+def test_an_exception_is_logged_without_local_variables(log_format: str) -> None:
     # A process of its own: the format is set for all of one.
     logged = subprocess.run(
         [sys.executable, "-c", FAILING, log_format], capture_output=True, text=True, check=True
@@ -44,7 +44,7 @@ def test_an_exception_is_logged_without_the_values_that_its_functions_had(log_fo
     assert "hunter2" not in logged
 
 
-def test_every_level_that_the_flag_offers_is_known() -> None:
+def test_every_log_level_that_the_flag_offers_is_supported() -> None:
     script = (
         "import sys; from swarmlet.node.logs import configure_logging as use;"
         "[use(level, 'json') for level in sys.argv[1:]]"

@@ -81,7 +81,7 @@ async def test_a_promoted_worker_becomes_a_manager_once(worker: Node) -> None:
     assert (worker.certified, worker.starts) == (MANAGER, ["manager"])
 
 
-async def test_a_demoted_node_keeps_its_manager_certificate_until_its_manager_has_ended(
+async def test_a_demoted_node_keeps_its_manager_certificate_until_its_manager_has_stopped(
     manager: Node,
 ) -> None:
     manager.tell(WORKER)
@@ -95,7 +95,7 @@ async def test_a_demoted_node_keeps_its_manager_certificate_until_its_manager_ha
     assert (manager.certified, manager.starts) == (WORKER, [])
 
 
-async def test_a_manager_that_is_promoted_again_while_it_ends_becomes_one_again(manager: Node) -> None:
+async def test_a_manager_promoted_again_while_it_stops_is_restarted_as_a_manager(manager: Node) -> None:
     manager.tell(WORKER)
     async with manager.follower.changing:
         manager.has_manager = False
@@ -108,9 +108,7 @@ async def test_a_manager_that_is_promoted_again_while_it_ends_becomes_one_again(
     assert (manager.certified, manager.starts) == (MANAGER, ["manager"])
 
 
-async def test_a_manager_that_could_not_begin_is_tried_again(
-    worker: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_failed_manager_start_is_retried(worker: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(role, "RETRY_SECONDS", 0)
     worker.failures = [
         FailedPrecondition("cannot listen on 10.0.0.1:2377"),
@@ -123,7 +121,9 @@ async def test_a_manager_that_could_not_begin_is_tried_again(
     assert worker.starts == ["manager"]
 
 
-async def test_a_manager_that_cannot_start_gets_one_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_manager_that_cannot_start_requests_its_certificate_only_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(role, "RETRY_SECONDS", 0)
     async with following(WORKER) as node:
         node.failures = [FailedPrecondition("cannot listen")] * 3

@@ -53,7 +53,9 @@ async def test_a_raft_join_is_retried_even_if_the_managers_own_log_lists_it_as_a
     assert responses == []
 
 
-async def test_a_manager_whose_ports_are_taken_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_manager_whose_ports_are_in_use_leaves_nothing_behind(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     done: list[str] = []
 
     class TakenPorts:
@@ -289,7 +291,7 @@ async def test_a_manager_that_gets_a_workers_certificate_stops(tmp_path: Path, m
         assert not (tmp_path / "b" / "raft.before").exists()
 
 
-def test_the_log_of_a_superseded_group_outlasts_the_empty_one_of_a_restart(tmp_path: Path) -> None:
+def test_a_superseded_groups_log_is_not_overwritten_by_the_empty_log_of_a_restart(tmp_path: Path) -> None:
     with closing(StateDir(tmp_path)) as state:
         for content, is_superseded in ((b"last changes", True), (b"", False)):
             state.raft.mkdir()

@@ -82,7 +82,7 @@ async def test_conntrack_scans_back_off_to_an_interval_of_30_seconds():
 
 
 @in_exact_time
-async def test_the_connections_of_a_pool_are_found_when_a_restarted_daemon_has_its_table():
+async def test_pooled_connections_are_found_once_a_restarted_daemon_has_its_endpoint_table():
     sockets, services = Sockets(), []
     sockets.called.add(("10.0.0.2", 80))
     discovery = discovering(sockets, services)
@@ -95,7 +95,7 @@ async def test_the_connections_of_a_pool_are_found_when_a_restarted_daemon_has_i
 
 
 @in_exact_time
-async def test_refusals_are_watched_and_reported_until_a_minute_after_the_last():
+async def test_refused_connections_are_reported_until_a_minute_after_the_last_refusal():
     sockets = Sockets()
     discovery = discovering(sockets)
 
@@ -111,7 +111,7 @@ async def test_refusals_are_watched_and_reported_until_a_minute_after_the_last()
 
 
 @in_exact_time
-async def test_at_most_64_calls_are_kept_and_those_of_removed_services_make_room():
+async def test_at_most_64_calls_are_kept_and_calls_to_removed_services_are_evicted():
     sockets = Sockets()
     discovery = discovering(sockets, reported=[pb.ServiceCall(service_id="gone", port=1)])
     sockets.called = {("10.0.0.2", port) for port in range(1, 100)}

@@ -62,7 +62,7 @@ def poller(sockets, listener, *, needs_probe=True):
 
 
 @pytest.mark.parametrize("defer_seconds", [0, 60], ids=["plain", "TCP_DEFER_ACCEPT"])
-async def test_a_port_is_open_once_its_only_probe_was_accepted(sockets, listener, defer_seconds):
+async def test_a_port_is_open_once_its_single_probe_connection_was_accepted(sockets, listener, defer_seconds):
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, defer_seconds)
     poll = poller(sockets, listener)
     assert {await poll() for _ in range(5)} == {PortState.STALLED}
@@ -127,7 +127,7 @@ async def test_a_port_stays_stalled_when_queued_clients_disconnect(sockets, list
     assert set(states[2:]) == {PortState.STALLED}
 
 
-async def test_a_container_on_the_network_of_its_host_is_not_observed():
+async def test_a_container_on_the_host_network_is_not_observed():
     controller = SimpleNamespace(network_namespace=lambda: Path("/nowhere/docker/netns/default"))
 
     with pytest.raises(FailedPrecondition, match="network of its host"):

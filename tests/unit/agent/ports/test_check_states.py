@@ -50,7 +50,7 @@ async def test_a_port_without_a_listener_is_closed_and_gets_no_connection():
 
 
 @in_exact_time
-async def test_a_new_port_is_stalled_until_its_probe_is_accepted_and_gets_no_second_one():
+async def test_a_new_port_is_stalled_until_its_probe_is_accepted_and_is_probed_only_once():
     server = Server(needs_probe=True)
     assert await server.states_at(1, 2) == [STALLED, STALLED]
     assert server.check.queue_length == 0
@@ -63,7 +63,7 @@ async def test_a_new_port_is_stalled_until_its_probe_is_accepted_and_gets_no_sec
 
 
 @in_exact_time
-async def test_a_probe_that_vanishes_with_a_crashing_program_opens_nothing():
+async def test_a_probe_dropped_by_a_crashing_program_does_not_mark_the_port_open():
     server = Server(needs_probe=True)
     server.is_queued = lambda probe: server.ports.clear()
 
@@ -92,7 +92,7 @@ async def test_the_accept_queue_decides_the_state_if_the_probe_cannot_connect(qu
 
 @pytest.mark.parametrize("start", [1, 1000])
 @in_exact_time
-async def test_a_queue_that_stands_still_for_two_and_a_half_seconds_is_stalled(start):
+async def test_an_accept_queue_without_progress_for_two_and_a_half_seconds_is_stalled(start):
     server = Server("ab")
     await server.states_at(start)
 
@@ -116,7 +116,9 @@ async def test_a_queue_that_stands_still_for_two_and_a_half_seconds_is_stalled(s
 )
 @pytest.mark.parametrize("before", [OPEN, STALLED])
 @in_exact_time
-async def test_a_queue_has_moved_only_if_the_program_has_accepted_a_connection(before, queue, reset, state):
+async def test_an_accept_queue_has_progressed_only_if_the_program_accepted_a_connection(
+    before, queue, reset, state
+):
     server = Server("abc", before)
     await server.states_at(1, 2)
 
@@ -138,7 +140,7 @@ async def test_a_stall_ends_as_soon_as_the_queue_is_shorter(queue):
 
 @pytest.mark.parametrize(("pause", "limit"), [(0.5, 2.5), (7, 14), (29.75, 59.5), (100, 60)])
 @in_exact_time
-async def test_a_server_that_proves_slow_gets_twice_its_pause_but_at_most_a_minute(pause, limit):
+async def test_a_slow_servers_stall_limit_is_twice_its_pause_but_at_most_a_minute(pause, limit):
     server = Server("abc", STALLED)
     assert await server.states_at(3) == [STALLED]
 
@@ -163,7 +165,7 @@ async def test_a_pause_is_measured_from_the_last_movement_and_counts_only_after_
 
 
 @in_exact_time
-async def test_a_slow_server_that_has_emptied_its_queue_has_the_usual_limit_again():
+async def test_a_slow_server_that_empties_its_queue_gets_the_default_stall_limit_again():
     server = Server("ab", STALLED)
     for now in (1, 20, 21):
         await server.states_at(now)
@@ -212,7 +214,7 @@ async def test_a_routed_port_without_a_visible_listener_stays_open_after_one_con
 
 
 @in_exact_time
-async def test_a_closed_routed_port_is_tried_twice_a_second():
+async def test_a_closed_routed_port_is_probed_twice_a_second():
     server, attempts = Server(needs_probe=True, is_routed=True), []
     server.ports.clear()
 
@@ -237,7 +239,7 @@ async def test_a_connection_to_a_routed_port_that_has_just_opened_serves_as_its_
 
 
 @in_exact_time
-async def test_a_routed_port_whose_listener_was_visible_is_closed_without_it():
+async def test_a_routed_port_is_closed_when_its_previously_visible_listener_disappears():
     server = Server(is_routed=True)
     await server.states_at(1)
 

@@ -30,7 +30,7 @@ def discovering(sockets, *, published=(), routed=(), **reported):
     return PortDiscovery(sockets, task, pb.ObservedPorts(**reported), START)
 
 
-def test_a_discovery_continues_from_what_was_reported():
+def test_port_discovery_resumes_from_the_previously_reported_ports():
     discovery = discovering(
         Sockets(), published=[80, 81], routed=[81, 82], listening=[80, 90], on_loopback=[91]
     )
@@ -96,7 +96,7 @@ def test_a_published_port_is_found_at_once():
     assert discovery.listening == {80, 9000}
 
 
-def test_polls_end_after_twenty_changes_and_only_changes_count():
+def test_polling_stops_after_twenty_port_changes_and_unchanged_polls_do_not_count():
     sockets = Sockets()
     discovery = discovering(sockets)
 
@@ -107,7 +107,7 @@ def test_polls_end_after_twenty_changes_and_only_changes_count():
     assert discovery.listening == {40020}
 
 
-def test_a_scan_on_request_works_beyond_twenty_changes_and_starts_no_polls_again():
+def test_a_requested_scan_works_after_twenty_changes_and_does_not_restart_polling():
     sockets = Sockets()
     discovery = discovering(sockets)
     for count in range(1, 26):

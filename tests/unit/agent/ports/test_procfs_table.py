@@ -16,7 +16,7 @@ from swarmlet.util.listeners import OWN_TABLES
 
 
 @pytest.mark.parametrize("host", ["127.0.0.77", "127.0.0.1", "::ffff:127.0.0.77", "::1"])
-def test_it_finds_the_same_listener_and_queue_as_sock_diag(host):
+def test_procfs_reports_the_same_listener_and_queue_as_sock_diag(host):
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with ExitStack() as files:
         server = files.enter_context(socket.socket(family))
@@ -83,13 +83,13 @@ def test_a_snapshot_is_outdated_if_a_listener_takes_the_place_of_a_connection():
     namespaces.scratch(in_a_quiet_namespace)
 
 
-def test_a_process_that_is_not_the_containers_is_not_read():
+def test_a_process_that_does_not_belong_to_the_container_is_not_read():
     with pytest.raises(FailedPrecondition, match="cannot see the processes"):
         tables_of("c0ffee" * 10, os.getpid())
 
 
 @pytest.mark.integration
-def test_a_container_has_ended_whether_or_not_its_process_was_reaped():
+def test_an_ended_container_is_detected_whether_or_not_its_process_was_reaped():
     with subprocess.Popen(["true"]) as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         with pytest.raises(NotFound):

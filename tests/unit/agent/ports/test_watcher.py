@@ -87,7 +87,7 @@ async def watching(task, namespace=Path("net")):
 
 
 @in_exact_time
-async def test_the_report_is_current_when_the_block_begins_and_polls_end_with_it(server):
+async def test_the_port_report_is_current_on_entering_the_watcher_and_polling_stops_on_exit(server):
     server.ports.add(8080)
 
     async with watching(a_server_task(required=[80])) as watcher:
@@ -163,7 +163,7 @@ async def test_a_port_that_closes_later_is_reported_as_closed_and_the_task_not_a
 
 
 @in_exact_time
-async def test_a_stall_is_reported_by_the_poll_that_finds_it(server):
+async def test_a_stall_is_reported_by_the_same_poll_that_detects_it(server):
     server.ports.add(80)
     async with watching(a_server_task(published=[80], required=[80])) as watcher:
         server.accepts, server.queue = False, ["a client"]
@@ -218,7 +218,7 @@ async def test_a_ready_task_is_no_longer_ready_once_a_closed_port_is_expected(se
 
 
 @in_exact_time
-async def test_a_port_that_is_first_expected_of_a_ready_task_gets_no_probe(server):
+async def test_a_port_that_becomes_expected_after_the_task_is_ready_is_not_probed(server):
     task = a_server_task()
     async with watching(task) as watcher:
         server.ports.add(80)
@@ -374,7 +374,7 @@ async def test_a_port_that_closes_after_its_probe_is_lost_unless_it_reopens(serv
 
 @pytest.mark.parametrize("expected", [{"skips_probe": True}, {"is_disabled": True}])
 @in_exact_time
-async def test_a_task_gets_no_probe_if_the_leader_says_so(server, expected):
+async def test_a_task_is_not_probed_if_the_leader_disables_the_probe(server, expected):
     server.ports.add(80)
 
     async with watching(a_server_task(routed=[80], **expected)) as watcher:
@@ -407,7 +407,7 @@ async def test_without_the_port_check_only_closed_routed_ports_are_reported(serv
 
 
 @in_exact_time
-async def test_without_the_port_check_a_task_without_routes_costs_no_reads(server):
+async def test_without_the_port_check_a_task_without_routes_causes_no_socket_reads(server):
     server.ports.add(80)
 
     async with watching(a_server_task(is_disabled=True)):

@@ -93,7 +93,9 @@ def test_a_task_whose_port_never_opens_is_stopped_and_names_both_ports(server, t
     ("start_period", "after", "state"),
     [(600, 590, STARTING), (600, 610, FAILED), (1, 25, STARTING), (1, 35, FAILED)],
 )
-def test_the_start_period_sets_the_time_that_a_task_has(server, tmp_path, start_period, after, state):
+def test_the_start_period_sets_how_long_a_task_may_take_to_open_its_port(
+    server, tmp_path, start_period, after, state
+):
     task = routed(80)
     task.spec.container_spec.healthcheck.start_period_ns = start_period * 10**9
 
@@ -247,7 +249,7 @@ def test_an_unpublished_port_is_abandoned_only_for_a_new_one(server, tmp_path, p
 
 
 @pytest.mark.integration
-def test_a_program_that_keeps_opening_random_ports_causes_no_lasting_reports(server, tmp_path):
+def test_a_program_that_keeps_opening_random_ports_does_not_cause_endless_reports(server, tmp_path):
     async def main():
         async with watched(expecting(required=[21]), tmp_path) as after:
             statuses = set()

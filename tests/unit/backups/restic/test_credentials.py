@@ -42,7 +42,7 @@ def test_secret_is_read_in_any_common_encoding_and_line_ending(encoding, newline
     ],
     ids=lambda value: value[:24],
 )
-def test_unusable_secret_is_refused_without_its_content(text, repository, error):
+def test_an_unusable_secret_is_refused_without_quoting_its_content(text, repository, error):
     with pytest.raises(InvalidArgument, match=error) as raised:
         parse_credentials(text.encode(), repository)
 
@@ -67,7 +67,7 @@ def test_restic_gets_the_password_unchanged_and_never_the_passphrase(tmp_path, m
 
 
 @pytest.mark.skipif(not shutil.which("ssh"), reason="ssh is not installed")
-def test_ssh_reports_its_error_even_if_restic_drops_it(tmp_path, monkeypatch):
+def test_an_ssh_error_is_reported_even_if_restic_drops_it(tmp_path, monkeypatch):
     monkeypatch.setattr(credentials, "DIRECTORY", str(tmp_path))
     as_restic = "(exec ssh -F none ${2#sftp.args=} -o ProxyCommand=true backup.invalid 2>/dev/null); exit 1"
     (tmp_path / "restic").write_text(f"#!/bin/sh\n{as_restic}")

@@ -114,7 +114,7 @@ def in_chunks(request, monkeypatch):
 
 @each_dump
 @pytest.mark.usefixtures("in_chunks")
-async def test_a_whole_dump_reaches_the_client_as_its_program_wrote_it(dump):
+async def test_a_complete_dump_reaches_the_database_client_exactly_as_it_was_written(dump):
     for saved in (dump, codecs.BOM_UTF8 + dump, dump.replace(b"\n", b"\r\n")):
         assert (await load(saved))[0] == dump
 
@@ -154,7 +154,7 @@ async def test_the_client_never_sees_the_end_of_a_truncated_dump(dump):
 
 
 @pytest.mark.parametrize("dump", [pg_dump(""), pg_dumpall("")])
-async def test_only_a_service_s_own_backup_may_have_no_tables(dump):
+async def test_only_a_services_own_backup_may_have_no_tables(dump):
     with pytest.raises(FailedPrecondition, match="has no tables"):
         await load(dump)
 
@@ -216,7 +216,7 @@ def a_volume(name, **fields):
     return pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source=name, target=f"/{name}", **fields)
 
 
-async def test_the_loading_program_can_write_to_nothing_that_is_in_use():
+async def test_the_dump_loading_task_cannot_write_to_any_data_in_use():
     node, path = Node(), pb.Mount(type=pb.MOUNT_TYPE_BIND, source="/srv", target="/srv")
     device = a_volume("data", volume_options={"driver_config": {"name": "local"}})
     others = [a_volume("static", read_only=True), a_volume("missing", read_only=True), a_volume("log")]

@@ -29,7 +29,7 @@ def planned(snapshot, name, *objects, **request):
     return plan_load(view, pb.LoadVolumeRequest(name=name, **request), snapshot, None)
 
 
-def test_another_service_loads_a_dump_as_the_original_would():
+def test_another_service_loads_a_dump_the_same_way_as_the_original_service():
     plan = planned(DUMP, "staging", a_user("staging", "copy"))
 
     assert (plan.service.spec.name, plan.keys, plan.policy.database) == (
@@ -40,7 +40,7 @@ def test_another_service_loads_a_dump_as_the_original_would():
     assert plan.is_copy
 
 
-def test_a_new_volume_is_filled_by_the_original_s_program_on_its_node():
+def test_a_new_volume_is_filled_by_the_original_services_program_on_its_node():
     plan = planned(DUMP, "scratch")
 
     assert (plan.service.spec.name, plan.stands_for, plan.node.id) == ("db", "data", "a")
@@ -68,7 +68,7 @@ def test_a_volume_that_the_copy_shares_with_production_is_not_replaced():
         (pb.BackupSnapshot(kind="dump"), "new", {}, "first create a service"),
     ],
 )
-def test_a_copy_that_is_unclear_or_would_replace_the_original_is_refused(snapshot, name, given, error):
+def test_an_ambiguous_copy_or_one_that_would_replace_the_original_is_refused(snapshot, name, given, error):
     with pytest.raises(SwarmletError, match=error):
         planned(snapshot, name, a_user("two", "first", "second"), **given)
 
@@ -134,7 +134,7 @@ def agents_that_remove(removed):
     return Mock(call=call)
 
 
-async def test_only_scratch_volumes_that_nobody_needs_are_removed():
+async def test_only_unused_scratch_volumes_are_removed():
     moved, filling, mounted, abandoned = (f"{name}.swarmlet-restore" for name in "abcd")
     claim = pb.VolumeClaim(id=VolumeKey("a").claim_id, spec=pb.VolumeClaimSpec(name="a", node_id="one"))
     claim.move.state, claim.move.filled_volume = pb.VOLUME_MOVE_STATE_STOPPING, moved
@@ -164,7 +164,7 @@ async def test_a_claimed_volume_with_the_name_of_a_scratch_volume_is_kept():
 
 
 @pytest.mark.parametrize(("statuses", "reason"), [([2, 2, 0], ""), ([2] * 1000, "starting up")])
-async def test_a_restored_database_is_probed_until_it_answers(monkeypatch, statuses, reason):
+async def test_a_restored_database_is_probed_until_it_responds(monkeypatch, statuses, reason):
     monkeypatch.setattr(task_commands, "PROBE_SECONDS", 0.001)
     monkeypatch.setattr(task_commands, "ANSWER_TIMEOUT_SECONDS", 0.2 if reason else 20)
     service, remaining = a_user("db", "data"), iter(statuses)
@@ -198,7 +198,9 @@ def a_server(*targets, **policy):
         (a_server("/srv/uploads"), [], "has no room"),
     ],
 )
-async def test_a_database_s_files_are_replaced_only_by_files_of_its_kind(monkeypatch, server, files, error):
+async def test_a_databases_files_are_replaced_only_by_files_of_the_same_database_type(
+    monkeypatch, server, files, error
+):
     """The node is full, which ends a restore that has passed the check."""
     found = [{"matches": [{"path": f"/volumes/uploads/{file}"}]} for file in files]
     restic = Mock(snapshots=AsyncMock(return_value=[FILES]), run=AsyncMock(return_value=json.dumps(found)))
@@ -215,7 +217,7 @@ async def test_a_database_s_files_are_replaced_only_by_files_of_its_kind(monkeyp
         await anext(restores.load(requests(), own_id=""))
 
 
-async def test_a_scripts_input_arrives_whole_in_bounded_pieces(monkeypatch):
+async def test_a_scripts_input_arrives_complete_in_bounded_chunks(monkeypatch):
     monkeypatch.setattr(task_commands, "CHUNK_BYTES", 4)
     received = []
 

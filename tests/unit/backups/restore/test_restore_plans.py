@@ -34,11 +34,11 @@ def a_swarm(*others, gib=4, has_task=True):
 
 
 @pytest.mark.parametrize("has_task", [True, False], ids=["waiting", "stopped"])
-def test_a_restore_passes_over_a_node_that_is_too_small(has_task):
+def test_a_restore_skips_a_node_that_is_too_small(has_task):
     assert plan_restore(a_swarm(has_task=has_task), DATA, FILES, None, "").node.id == "b"
 
 
-def test_a_restore_prefers_a_node_that_has_room_now():
+def test_a_restore_prefers_a_node_that_has_free_resources_now():
     other = reserving("other", 14)
     task = a_task(other, 1, pb.TASK_STATE_RUNNING)
     task.node_id = "b"

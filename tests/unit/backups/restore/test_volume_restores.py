@@ -137,7 +137,7 @@ async def test_a_restore_replaces_the_volume_and_keeps_the_old_data_under_anothe
     assert (mount.target, mount.volume_options.labels) == ("/volumes/uploads", {"of": "shop"})
 
 
-async def test_on_another_node_the_former_data_keeps_its_name():
+async def test_a_restore_on_another_node_leaves_the_old_data_under_its_name():
     swarm = Swarm(a_site(), a_claim("uploads"))
     swarm.disks["b"]["uploads"] = "outdated"
 
@@ -200,7 +200,7 @@ async def test_a_volume_on_a_device_fails_its_restore_before_anything_is_filled(
     assert not swarm.filled
 
 
-async def test_a_volume_is_restored_by_one_call_at_a_time():
+async def test_only_one_restore_of_a_volume_runs_at_a_time():
     swarm = Swarm(a_site())
     first = swarm.begin()
     await anext(first)
@@ -228,7 +228,7 @@ async def test_a_restore_is_refused_if_the_data_is_in_a_nested_anonymous_volume(
 @pytest.mark.parametrize(
     ("saved", "is_proof"), [(["uploads"], True), (["uploads", "more"], False), ([], False)]
 )
-async def test_a_restore_of_all_that_is_saved_counts_as_a_rehearsal(saved, is_proof):
+async def test_a_restore_of_all_saved_data_counts_as_a_rehearsal(saved, is_proof):
     swarm = Swarm(a_site(saved=saved))
 
     await swarm.restore()
@@ -259,12 +259,12 @@ async def test_data_superseded_by_a_restore_can_be_restored_again(claims):
         ({}, [a_task(a_site(), node_id="a")], "first stop it there"),
     ],
 )
-async def test_data_that_is_not_kept_or_is_in_use_is_not_brought_back(request_, objects, reason):
+async def test_superseded_data_that_was_not_kept_or_is_in_use_is_not_restored(request_, objects, reason):
     with pytest.raises(SwarmletError, match=reason):
         await Swarm(*objects, on_a=("uploads", KEPT)).restore(**{"kept_name": KEPT, **request_})
 
 
-async def test_a_rehearsal_tries_the_datas_node_first_and_leaves_nothing():
+async def test_a_rehearsal_tries_the_node_with_the_data_first_and_leaves_nothing_behind():
     snapshot = pb.BackupSnapshot(id="2", kind="volume", service="web", volume="uploads", size_bytes=GIB)
     swarm, needed = Swarm(a_site()), 2 * GIB + SPARE_BYTES
     swarm.disks["a"]["uploads.swarmlet-rehearsal"] = "left"

@@ -73,7 +73,7 @@ def status_of(cluster):
     return cluster.service("db").backup_status
 
 
-def test_run_is_queued_at_its_time_and_overdue_an_hour_later(cluster):
+def test_a_backup_run_is_queued_on_schedule_and_is_overdue_an_hour_later(cluster):
     due = status_of(cluster).next_run.ToDatetime(UTC)
 
     cluster.run(7200, until=lambda: status_of(cluster).HasField("queued_at"))
@@ -83,7 +83,7 @@ def test_run_is_queued_at_its_time_and_overdue_an_hour_later(cluster):
     assert [job.state(due + timedelta(minutes=m)) for m in (59, 61)] == ["queued", "overdue"]
 
 
-def test_restored_swarm_queues_nothing_until_it_is_resumed(cluster):
+def test_a_restored_swarm_queues_no_backup_until_it_is_resumed(cluster):
     change_cluster(cluster, recovery=pb.Recovery())
     cluster.run(7200)
     assert not status_of(cluster).HasField("queued_at")
@@ -94,7 +94,7 @@ def test_restored_swarm_queues_nothing_until_it_is_resumed(cluster):
     assert status_of(cluster).HasField("queued_at")
 
 
-def test_success_in_another_repository_does_not_count(cluster):
+def test_a_successful_backup_in_another_repository_does_not_count(cluster):
     def succeed(tx):
         with editing_status(tx, cluster.service("db").id) as status:
             status.runs, status.repository = 1, CONFIG.repository
@@ -135,7 +135,7 @@ def test_stopped_service_starts_on_its_node_by_the_deadline_without_the_runner(c
 
 
 @pytest.mark.parametrize("change", [{"replicas": 2}, {"image": "image:2"}])
-def test_update_starts_no_task_while_the_volume_is_read(cluster, change):
+def test_an_update_starts_no_task_while_the_volume_is_being_backed_up(cluster, change):
     stop_for(cluster, 600)
     cluster.run(5)
 
@@ -151,7 +151,7 @@ def test_update_starts_no_task_while_the_volume_is_read(cluster, change):
 # ---- which copies are read
 
 
-def test_claimed_copy_is_read_even_without_a_task():
+def test_the_claimed_copy_is_backed_up_even_without_a_task():
     service, key = a_database(0), VolumeKey("data")
     claim = pb.VolumeClaim(id=key.claim_id, spec=pb.VolumeClaimSpec(name="data", replica=1, node_id="two"))
     view = make_store(service, claim, a_host("one", "data"), a_host("two", "data")).view
@@ -159,7 +159,7 @@ def test_claimed_copy_is_read_even_without_a_task():
     assert [(copy.key, copy.node_id) for copy in copies_of(view, service, NOW)] == [(key, "two")]
 
 
-def test_copies_of_one_name_on_several_nodes_are_told_apart():
+def test_volumes_of_the_same_name_on_several_nodes_are_distinguished():
     service = a_database(2)
     tasks = a_task(service, 1, node_id="one"), a_task(service, 2, node_id="two")
     view = make_store(service, a_host("one"), a_host("two"), *tasks).view
@@ -175,7 +175,7 @@ def test_copies_of_one_name_on_several_nodes_are_told_apart():
         ([a_host("one", "data", state=pb.NODE_STATE_DOWN)], "one, which has the volume data, is down"),
     ],
 )
-def test_volume_that_may_be_the_wrong_one_is_not_read(nodes, error):
+def test_a_volume_that_may_be_the_wrong_copy_is_not_backed_up(nodes, error):
     service = a_database(0)
     view = make_store(service, *nodes).view
     (copy,) = copies_of(view, service, NOW)
@@ -247,7 +247,7 @@ def queued(**policy):
     return service
 
 
-async def test_first_backup_creates_the_repository_and_is_followed_by_state_and_prune():
+async def test_the_first_backup_creates_the_repository_and_is_followed_by_a_state_backup_and_prune():
     restic = ScriptedRestic(NO_REPOSITORY)
 
     async with running(restic, queued()) as store:
@@ -329,7 +329,7 @@ async def test_dump_is_repeated_in_another_task_if_its_task_is_stopped():
     assert status.error == ""
 
 
-def test_replica_with_another_volume_does_not_make_the_first_one_s_dump():
+def test_a_replica_with_another_volume_does_not_make_the_first_replicas_dump():
     service = queued(command="dump")
     service.spec.task_template.container_spec.mounts[0].source = "data-{{.Task.Slot}}"
     tasks = (
@@ -484,7 +484,7 @@ def test_a_path_of_the_node_without_a_backup_is_a_problem_unless_labelled_no_bac
     assert problems(cluster, service) == []
 
 
-def test_a_project_s_folder_needs_a_backup_once_a_task_has_written_to_it():
+def test_a_project_folder_needs_a_backup_once_a_task_has_written_to_it():
     service, cluster, node = (
         a_database(),
         a_cluster(spec=pb.ClusterSpec(backup=CONFIG)),

@@ -29,7 +29,7 @@ def listed(*reports, names="abc", down="", port=0, lost_managers="", drained="",
     return view_model.problems
 
 
-def test_a_node_that_nobody_reaches_is_one_problem_with_all_nodes_and_the_port():
+def test_an_unreachable_node_is_one_problem_that_names_all_nodes_and_the_port():
     (found,) = listed("ac", "bc", "ca", "cb", "ace", "cbe", port=4790)
 
     assert found.title == "Node c is cut off from the containers of other nodes"
@@ -37,7 +37,7 @@ def test_a_node_that_nobody_reaches_is_one_problem_with_all_nodes_and_the_port()
     assert found.advice.startswith("Allow UDP port 4790 in both directions") and "VMware" not in found.advice
 
 
-def test_ready_nodes_without_tcp_are_one_problem():
+def test_ready_nodes_without_tcp_connectivity_are_one_problem():
     _, found = listed(without_tcp=["ab", "ba", "ac", "cb"], down="c")
 
     assert "overlay between a and b, but TCP does not" in found.reason
@@ -53,7 +53,7 @@ def test_two_unreachable_nodes_are_two_problems():
     assert sorted(problem.title.split()[1] for problem in found) == ["d", "e"]
 
 
-def test_neither_end_of_a_single_path_is_blamed():
+def test_neither_node_is_blamed_for_a_single_broken_path():
     (found,) = listed("ab", "ba")
 
     assert found.title == "Nodes a, b are cut off from each other's containers"
@@ -65,14 +65,14 @@ def test_a_firewall_between_all_nodes_is_one_problem():
     assert found.title == "Nodes a, b, c are cut off from each other's containers"
 
 
-def test_dropped_esp_is_named():
+def test_dropped_esp_packets_are_named_in_the_problem():
     (found,) = listed("ace", "bce", "cae")
 
     assert found.title == "Node c is cut off from the containers on encrypted networks of other nodes"
     assert "IP protocol 50 (ESP)" in found.advice
 
 
-def test_the_paths_of_a_node_that_is_down_are_no_further_problem():
+def test_broken_paths_of_a_down_node_are_not_a_separate_problem():
     assert [problem.title for problem in listed("ac", "bc", "ca", down="c")] == ["Node c is down"]
 
 
@@ -84,7 +84,7 @@ def test_a_node_that_has_not_reported_the_other_direction_may_be_down(reports):
     assert found.advice.startswith("Check that the host runs")
 
 
-def test_nodes_that_lose_power_together_are_one_problem_beside_that_of_a_firewall():
+def test_a_shared_power_loss_and_a_firewall_are_two_separate_problems():
     found = listed("ab", "ba", "ac", "bc", "ad", "bd", names="abcd")
 
     assert {problem.title for problem in found} == {
@@ -93,7 +93,7 @@ def test_nodes_that_lose_power_together_are_one_problem_beside_that_of_a_firewal
     }
 
 
-def test_the_last_reports_of_a_manager_that_raft_does_not_reach_blame_nobody():
+def test_stale_reports_of_a_manager_that_raft_cannot_reach_blame_no_node():
     found = listed("ac", "ca", "cb", lost_managers="c")
 
     assert [each.title for each in found if each.kind == "network"] == [

@@ -92,7 +92,7 @@ def a_follower():
     return service, pb.FollowedTag(id="tag", spec=pb.FollowedTagSpec(name="web:latest"))
 
 
-def test_a_tag_is_a_problem_when_its_check_fails_again():
+def test_a_followed_tag_is_a_problem_when_its_check_fails_repeatedly():
     service, tag = a_follower()
     tag.error, tag.failures = "the registry refuses the login", 1
     assert problems_of(service, tag) == []

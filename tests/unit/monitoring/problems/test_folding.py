@@ -42,7 +42,7 @@ def paused(service):
     return service
 
 
-def test_a_dead_manager_with_a_database_and_a_replica_is_one_entry():
+def test_a_dead_manager_with_a_database_and_a_replica_is_folded_into_one_problem():
     web = a_service("web")
 
     (found,) = listed(*a_pinned_database(), web, ended(web, DOWN), pending(web), lost_managers=[DOWN.id])
@@ -79,7 +79,7 @@ def test_a_drained_node_that_is_down_is_critical_only_if_a_service_or_the_quorum
     assert (alone.severity, with_service.severity, with_quorum.severity) == (WARNING, CRITICAL, CRITICAL)
 
 
-def test_a_service_that_would_lack_a_task_anyway_keeps_its_entry():
+def test_a_service_that_would_lack_a_task_anyway_keeps_its_own_problem_entry():
     web = a_service("web", replicas=2)
 
     found = listed(web, ended(web, DOWN), pending(web), pending(web, slot=2))
@@ -87,7 +87,7 @@ def test_a_service_that_would_lack_a_task_anyway_keeps_its_entry():
     assert titles(found) == {"Node down is down": [], "web does not run": []}
 
 
-def test_an_update_that_failed_on_a_node_is_not_explained_by_its_later_death():
+def test_an_update_failure_on_a_node_is_not_attributed_to_that_nodes_later_outage():
     web = paused(a_service("web"))
 
     found = listed(web, ended(web, DOWN, pb.TASK_STATE_FAILED, error="exit 1"), pending(web))
@@ -95,7 +95,7 @@ def test_an_update_that_failed_on_a_node_is_not_explained_by_its_later_death():
     assert titles(found) == {"Node down is down": [], "The update of web is paused, 0 of 1 running": []}
 
 
-def test_a_manager_that_is_up_but_cut_off_is_not_explained_by_another_node():
+def test_a_running_but_partitioned_manager_is_not_attributed_to_another_nodes_problem():
     assert len(listed(lost_managers=[UP.id])) == 2
 
 
@@ -113,7 +113,7 @@ def test_a_disk_that_cannot_be_written_is_listed_under_its_nodes_name(broken_dis
     assert "/data: Read-only file system" in disk.reason
 
 
-def test_a_task_that_is_late_is_listed_with_what_it_waits_for():
+def test_an_overdue_task_is_listed_with_its_wait_reason():
     web = a_service("web")
     task = with_status(web, a_task(web, 1, pb.TASK_STATE_STARTING, node_id=UP.id), seconds=1)
     task.status.wait_reason = "waits for its health check to pass"
@@ -123,7 +123,7 @@ def test_a_task_that_is_late_is_listed_with_what_it_waits_for():
     assert late.reason == "web.1 on up waits for its health check to pass."
 
 
-def test_tasks_that_fail_on_a_broken_disk_make_it_critical_and_get_no_rollback(broken_disk):
+def test_task_failures_make_a_broken_disk_critical_and_no_rollback_is_advised(broken_disk):
     web = paused(a_service("web"))
 
     found = listed(web, ended(web, UP, pb.TASK_STATE_REJECTED, error="read-only file system"))
@@ -133,7 +133,7 @@ def test_tasks_that_fail_on_a_broken_disk_make_it_critical_and_get_no_rollback(b
     assert (disk.severity, update.advice, update.facts["undo"]) == (CRITICAL, "", False)
 
 
-def test_tasks_that_also_fail_elsewhere_are_not_explained_by_a_disk(broken_disk):
+def test_tasks_that_also_fail_on_other_nodes_are_not_attributed_to_a_disk(broken_disk):
     web = paused(a_service("web", replicas=2))
     failed = [ended(web, node, pb.TASK_STATE_FAILED, slot=slot) for slot, node in enumerate((UP, DOWN), 1)]
 

@@ -23,7 +23,7 @@ def problems(build="new", architecture="x86_64", state=pb.TASK_STATE_RUNNING, up
     return [problem for problem in view_model.problems if "different builds" in problem.title]
 
 
-def test_the_replicas_of_each_build_are_named():
+def test_mixed_builds_are_reported_with_the_replicas_of_each_build():
     (problem,) = problems()
 
     assert "one in web.1 on a, one in web.2 on b" in problem.reason
@@ -40,5 +40,5 @@ def test_the_replicas_of_each_build_are_named():
     ],
     ids=str,
 )
-def test_expected_or_unknown_differences_are_no_problem(case):
+def test_expected_or_unknown_build_differences_are_not_a_problem(case):
     assert problems(**case) == []

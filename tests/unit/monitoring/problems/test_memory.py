@@ -39,14 +39,14 @@ def restarted(error=KILLED):
     return shop, ended(shop, NODE, pb.TASK_STATE_FAILED, error=error), running
 
 
-def test_a_single_kill_is_listed_for_a_day():
+def test_a_single_oom_kill_is_listed_for_a_day():
     shop, *tasks = restarted()
 
     assert titles(listed(shop, *tasks, minutes=23 * 60)) == {"shop has run out of memory": []}
     assert not listed(shop, *tasks, minutes=25 * 60)
 
 
-def test_the_kills_of_another_release_are_not_listed_even_if_they_came_during_the_update():
+def test_oom_kills_of_another_release_are_not_listed_even_if_they_came_during_the_update():
     shop, *tasks = restarted()
     shop.update_status.started_at.FromDatetime(NOW - timedelta(seconds=5))
     shop.spec.task_template.resources.limits.memory_bytes = 100 << 20
@@ -54,7 +54,7 @@ def test_the_kills_of_another_release_are_not_listed_even_if_they_came_during_th
     assert not listed(shop, *tasks)
 
 
-def test_the_kills_in_a_task_that_an_update_has_not_replaced_yet_are_listed():
+def test_oom_kills_in_a_task_that_an_update_has_not_replaced_yet_are_listed():
     shop, _, running = restarted()
     running.status.container_status.oom_kills.CopyFrom(pb.OomKills(count=1, last_at=NOW))
     shop.spec.task_template.resources.limits.memory_bytes = 100 << 20
@@ -71,7 +71,7 @@ def test_a_removed_node_is_not_named_by_its_id():
     assert found.reason.startswith("The kernel of a removed node has killed a task")
 
 
-def test_the_output_of_a_health_check_is_no_kill():
+def test_health_check_output_is_not_mistaken_for_an_oom_kill():
     assert not listed(*restarted(f"task: unhealthy: {KILLED}"))
 
 
@@ -85,7 +85,7 @@ def test_an_oom_kill_is_folded_into_the_problem_of_a_service_that_does_not_run()
 
 
 @pytest.mark.parametrize(("limit", "minutes", "effects"), [(0, 1, EFFECTS), (0, 20, []), (64 << 20, 1, [])])
-def test_only_a_recent_kill_for_the_nodes_memory_explains_its_stalls(limit, minutes, effects):
+def test_only_a_recent_node_wide_oom_kill_is_given_as_the_cause_of_a_nodes_stalls(limit, minutes, effects):
     shop, killed, running = restarted(AT_LIMIT if limit else KILLED)
     for spec in (shop.spec.task_template, killed.spec):
         spec.resources.limits.memory_bytes = limit
@@ -95,7 +95,7 @@ def test_only_a_recent_kill_for_the_nodes_memory_explains_its_stalls(limit, minu
     assert titles(found)["shop has run out of memory"] == effects
 
 
-def test_a_nearly_full_node_explains_its_stalls():
+def test_nearly_full_memory_is_given_as_the_cause_of_a_nodes_stalls():
     full = pb.Node()
     full.CopyFrom(NODE)
     full.description.memory_pressure.total_bytes = 1 << 30
@@ -131,7 +131,7 @@ def test_an_oom_kill_of_a_small_task_blames_the_nodes_memory(limit_mib):
 
 
 @pytest.mark.parametrize(("used_mib", "is_suspected"), [(2, False), (400, True)])
-def test_a_victim_that_does_not_run_again_gets_the_same_advice(used_mib, is_suspected):
+def test_an_oom_killed_task_that_does_not_run_again_gets_the_same_advice(used_mib, is_suspected):
     shop, killed, _ = killed_at(used_mib)
 
     (found,) = listed(host(), shop, killed)
@@ -145,14 +145,14 @@ def test_a_victim_that_does_not_run_again_gets_the_same_advice(used_mib, is_susp
     [(400, 0, KILLED, True), (0, 0, KILLED, True), (2, 16, AT_LIMIT, True), (400, 800, KILLED, False)],
     ids=["large", "size unknown", "at its limit", "below its limit"],
 )
-def test_a_limit_is_advised_where_it_could_help(used_mib, limit_mib, error, is_advised):
+def test_a_memory_limit_is_advised_where_it_could_help(used_mib, limit_mib, error, is_advised):
     (found,) = listed(host(), *killed_at(used_mib, limit_mib=limit_mib, error=error))
 
     assert found.title == "shop has run out of memory"
     assert ("--limit-memory" in found.advice) == is_advised
 
 
-def test_no_limit_is_advised_on_a_node_that_would_ignore_it():
+def test_no_memory_limit_is_advised_on_a_node_that_would_ignore_it():
     node = host(ignores_limits=True)
     node.description.memory_pressure.total_bytes = 1 << 30
 
@@ -175,7 +175,7 @@ def test_a_node_that_cannot_limit_memory_is_only_a_note():
     assert not viewed(shop, running).notes()
 
 
-def test_a_limit_that_is_ignored_is_a_problem():
+def test_a_memory_limit_that_the_node_ignores_is_a_problem():
     shop, _, running = killed_at(0, limit_mib=64)
 
     view_model = viewed(host(ignores_limits=True), shop, running)

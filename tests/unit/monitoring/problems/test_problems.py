@@ -49,7 +49,7 @@ def judged(service, *tasks):
     return None if found is None else (found.severity, found.title, found.reason)
 
 
-def test_a_service_that_runs_or_just_starts_is_no_problem() -> None:
+def test_a_running_or_just_starting_service_is_not_a_problem() -> None:
     service = a_service("web", replicas=2)
 
     assert judged(service, task_of(service, "running"), task_of(service, "running", slot=2)) is None
@@ -91,7 +91,7 @@ def test_starts_and_rollbacks_are_listed_as_under_way_and_not_as_problems():
     assert judged(service, running) is None
 
 
-def test_two_tasks_of_one_slot_do_not_make_up_for_another_slot():
+def test_two_tasks_in_one_slot_do_not_compensate_for_an_empty_slot():
     service = a_service("web", replicas=2)
     both = [task_of(service, "running"), task_of(service, "running")]
 
@@ -100,7 +100,7 @@ def test_two_tasks_of_one_slot_do_not_make_up_for_another_slot():
     assert found == (WARNING, "web has 1 of 2 running", LATE)
 
 
-def test_a_service_on_a_silent_node_is_not_said_to_have_stopped():
+def test_a_service_on_an_unresponsive_node_is_not_reported_as_stopped():
     service = a_service("db")
     lost = task_of(service, "running", desired="shutdown", ago=600, node_lost_at=NOW)
 
@@ -162,7 +162,7 @@ def a_success(service, *, ago=600):
 
 
 @pytest.mark.parametrize("condition", [pb.RESTART_CONDITION_NONE, pb.RESTART_CONDITION_ON_FAILURE])
-def test_a_migration_that_has_completed_is_no_problem_whatever_came_before(condition):
+def test_a_completed_migration_is_not_a_problem_despite_earlier_failures(condition):
     service = a_migration(condition)
     failures = [
         task_of(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (70, 80, 90)
@@ -174,7 +174,7 @@ def test_a_migration_that_has_completed_is_no_problem_whatever_came_before(condi
 
 
 @pytest.mark.parametrize(("state", "desired"), [("failed", "shutdown"), ("pending", "running")])
-def test_an_earlier_success_does_not_excuse_the_next_migration(state, desired):
+def test_an_earlier_successful_migration_does_not_hide_a_problem_of_the_next_one(state, desired):
     service = a_migration()
 
     found = judged(service, a_success(service), task_of(service, state, error="why", ago=60, desired=desired))
@@ -270,7 +270,7 @@ def test_an_old_failure_is_not_given_as_the_reason_for_a_starting_task() -> None
     assert judged(service, *before) is None
 
 
-def test_a_paused_update_is_named_with_what_failed() -> None:
+def test_a_paused_update_is_reported_with_its_failure() -> None:
     service = a_service("web")
     service.update_status.state = pb.UPDATE_STATE_PAUSED
     service.update_status.message = "update paused due to failure or early termination of task x"
@@ -294,7 +294,7 @@ def test_a_missing_replica_that_holds_an_update_up_is_one_problem() -> None:
     assert judged(service, *tasks) == (WARNING, "etcd has 1 of 2 running", "exit 1\netcd.2 keeps running.")
 
 
-def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> None:
+def test_failures_of_a_former_version_do_not_count_for_the_current_version() -> None:
     service = a_service("web")
     old = [
         task_of(service, "failed", error="exit 1", desired="shutdown", spec_version={"index": 7})
@@ -310,14 +310,14 @@ def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> 
     )
 
 
-def test_failures_of_a_service_that_runs_again_say_how_long_they_count() -> None:
+def test_the_problem_of_a_recovered_service_says_how_long_its_failures_still_count() -> None:
     service = a_service("web")
     failed = [task_of(service, "failed", error="exit 1", desired="shutdown", ago=60) for _ in range(3)]
 
     assert "counts for 5 minutes" in problem_of(service, *failed, task_of(service, "running")).advice
 
 
-def test_the_outage_of_a_drain_does_not_date_from_a_failure_that_was_overcome() -> None:
+def test_an_outage_caused_by_a_drain_is_not_dated_from_an_earlier_resolved_failure() -> None:
     service = a_service("db")
     failed = task_of(service, "failed", error="exit 1", desired="shutdown", ago=280)
     drained = task_of(service, "shutdown", desired="shutdown", ago=41)
@@ -327,7 +327,7 @@ def test_the_outage_of_a_drain_does_not_date_from_a_failure_that_was_overcome() 
     assert problem_of(service, failed, drained, waiting).since == NOW_SECONDS - 40
 
 
-def test_tasks_that_ended_with_their_nodes_are_not_held_against_the_service() -> None:
+def test_tasks_that_ended_with_their_nodes_do_not_count_as_service_failures() -> None:
     service = a_service("web")
     lost = [
         task_of(service, "failed", error="power", desired="shutdown", status={"interrupted": True})
@@ -337,7 +337,7 @@ def test_tasks_that_ended_with_their_nodes_are_not_held_against_the_service() ->
     assert judged(service, task_of(service, "running"), *lost) is None
 
 
-def test_a_job_is_a_problem_when_it_fails_and_none_when_it_is_done() -> None:
+def test_a_failed_job_is_a_problem_and_a_completed_job_is_not() -> None:
     job = a_job("backup")
     done = task_of(job, "complete", job_iteration={}, desired="complete")
     failed = task_of(job, "failed", job_iteration={}, error="exit 2", desired="shutdown")
@@ -346,7 +346,7 @@ def test_a_job_is_a_problem_when_it_fails_and_none_when_it_is_done() -> None:
     assert judged(job, failed) == (WARNING, "Job backup fails", "exit 2")
 
 
-def test_a_job_on_every_node_counts_the_nodes_where_it_is_done_or_has_failed() -> None:
+def test_a_global_job_counts_the_nodes_where_it_completed_or_failed() -> None:
     job = a_service("backup", mode=pb.ServiceMode(global_job=pb.GlobalJobMode()))
     job.job_status.job_iteration.SetInParent()
     tasks = [
@@ -384,7 +384,7 @@ def test_lost_managers_that_leave_no_quorum_margin_are_one_problem_with_advice(c
     assert "node add" in found.advice and "node rm --uninstall" in found.advice
 
 
-def test_a_lost_manager_that_leaves_a_margin_is_named_once():
+def test_a_lost_manager_that_leaves_a_quorum_margin_is_reported_once():
     (found,) = manager_problems(standing_of(5, 1), {})
 
     assert found.reason == "1 more can be lost before nothing can be changed."
@@ -420,7 +420,7 @@ def an_unplaced_task(service):
 
 
 @pytest.mark.parametrize("state", [pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_UPDATING])
-def test_a_service_whose_node_is_down_is_not_to_be_rolled_back(
+def test_no_rollback_is_advised_for_a_service_whose_node_is_down(
     state: pb.UpdateState.ValueType,
 ) -> None:
     service = an_updated_service(state)
@@ -488,12 +488,12 @@ def test_three_heartbeat_gaps_in_an_hour_are_a_problem_that_advises_a_longer_per
     assert '"swarmlet swarm update --dispatcher-heartbeat 4s"' in problem.advice
 
 
-def test_old_gaps_and_long_outages_are_no_problem_of_gaps() -> None:
+def test_old_heartbeat_gaps_and_long_outages_are_not_reported_as_heartbeat_gaps() -> None:
     assert gap_problem([a_node_with_gaps("w1", (61, 4), (20, 300), (2, 4), (1, 4))], NOW_SECONDS) is None
 
 
 @pytest.mark.parametrize(("period_seconds", "advised"), [(1, ["14s"]), (10, ["14s"]), (14, []), (20, [])])
-def test_gaps_that_the_heartbeat_period_covers_are_no_problem(period_seconds, advised) -> None:
+def test_heartbeat_gaps_within_the_heartbeat_period_are_not_a_problem(period_seconds, advised) -> None:
     node, cluster = a_node("w1"), pb.Cluster(id="cluster")
     cluster.spec.dispatcher.heartbeat_period_ns = period_seconds * 10**9
     for seconds in (21, 28, 25):
@@ -506,7 +506,7 @@ def test_gaps_that_the_heartbeat_period_covers_are_no_problem(period_seconds, ad
     assert [each.advice.split('"')[1].split()[-1] for each in view_model.problems] == advised
 
 
-def test_a_published_port_that_a_program_of_a_node_has_is_a_problem() -> None:
+def test_a_published_port_that_a_host_program_already_uses_is_a_problem() -> None:
     node = a_node("one")
     assert port_problem(node_row(node)) is None
     node.description.port_conflicts.append("published port 22/tcp is not served")
@@ -520,7 +520,7 @@ def test_a_published_port_that_a_program_of_a_node_has_is_a_problem() -> None:
     )
 
 
-def test_a_power_loss_that_the_service_has_recovered_from_does_not_explain_its_next_start():
+def test_a_past_power_loss_is_not_given_as_the_reason_for_a_later_service_start():
     service = a_service("web")
     first = task_of(service, "failed", desired="shutdown", error="power loss", ago=90)
     first.status.interrupted = True
@@ -569,7 +569,7 @@ def test_logs_are_advised_only_if_a_container_has_started(make, state, error, ha
     ("state", "seconds", "severity"),
     [("ready", 1, CRITICAL), ("running", 1, CRITICAL), ("running", 20, WARNING)],
 )
-def test_a_crash_loop_stays_critical_until_a_task_outlasts_the_one_before_it(state, seconds, severity):
+def test_a_crash_loop_stays_critical_until_a_task_runs_longer_than_its_predecessor(state, seconds, severity):
     service = a_service("web")
     crashes = [
         task_of(service, "failed", error="exit 1", desired="shutdown", ago=ago) for ago in (50, 40, 30)

@@ -74,7 +74,7 @@ async def sent(*requests: pb.RestoreRequest) -> AsyncIterator[pb.RestoreRequest]
         yield request
 
 
-async def test_the_header_comes_first_and_the_state_in_pieces(
+async def test_a_backup_stream_sends_the_header_first_and_then_the_state_in_chunks(
     manager: FakeManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backups, "CHUNK_BYTES", 10)
@@ -90,7 +90,7 @@ async def test_the_header_comes_first_and_the_state_in_pieces(
     assert state == b"".join(manager.store.snapshot())
 
 
-async def test_without_a_leader_the_backup_says_that_it_may_be_old(manager: FakeManager) -> None:
+async def test_a_backup_taken_without_a_leader_is_marked_as_possibly_stale(manager: FakeManager) -> None:
     manager.control.has_leader = False
 
     first, *pieces = await saved(manager)
@@ -119,7 +119,7 @@ async def test_a_restore_stream_reassembles_the_saved_header_and_state(manager: 
         [pb.RestoreRequest(header=pb.BackupHeader(payload_bytes=1 << 40))],
     ],
 )
-async def test_what_is_not_a_whole_backup_is_refused(requests: list[pb.RestoreRequest]) -> None:
+async def test_an_incomplete_backup_stream_is_refused(requests: list[pb.RestoreRequest]) -> None:
     with pytest.raises(InvalidArgument):
         await backups.received(sent(*requests))
 

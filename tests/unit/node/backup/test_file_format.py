@@ -60,7 +60,7 @@ def test_a_file_that_was_cut_short_is_refused(passphrase: str | None, data: st.D
 @pytest.mark.parametrize("passphrase", [None, "secret"])
 @settings(deadline=None)
 @given(data=st.data())
-def test_a_flipped_bit_is_found(passphrase: str | None, data: st.DataObject) -> None:
+def test_a_flipped_bit_in_a_backup_file_is_detected(passphrase: str | None, data: st.DataObject) -> None:
     content = bytearray(file_format.encode(HEADER, STATE, passphrase))
     bit = data.draw(st.integers(0, len(content) * 8 - 1))
 
@@ -72,7 +72,7 @@ def test_a_flipped_bit_is_found(passphrase: str | None, data: st.DataObject) -> 
 
 @settings(deadline=None)
 @given(st.binary(max_size=300))
-def test_any_bytes_are_refused_with_a_reason(data: bytes) -> None:
+def test_arbitrary_bytes_are_refused_with_a_reason(data: bytes) -> None:
     with pytest.raises(InvalidArgument):
         file_format.decode(data, "file")
     with pytest.raises(InvalidArgument):
@@ -98,7 +98,7 @@ def test_a_backup_opens_with_the_unlock_key_that_sealed_it_and_with_nothing_else
 @pytest.mark.integration
 @settings(deadline=None)
 @given(right=st.text(min_size=1), wrong=st.text(min_size=1))
-def test_a_wrong_passphrase_is_called_so(right: str, wrong: str) -> None:
+def test_a_wrong_passphrase_is_reported_as_a_wrong_passphrase(right: str, wrong: str) -> None:
     sealed = file_format.decode(file_format.encode(HEADER, STATE, right), "file")
     if right == wrong:
         return
@@ -114,14 +114,14 @@ def test_an_encrypted_file_does_not_open_without_a_passphrase() -> None:
         sealed.open(None)
 
 
-def test_nothing_of_the_state_is_readable_in_an_encrypted_file() -> None:
+def test_an_encrypted_backup_file_contains_no_plaintext_state() -> None:
     content = file_format.encode(HEADER, STATE, "secret")
 
     assert STATE[:8] not in content
     assert content != file_format.encode(HEADER, STATE, "secret")
 
 
-def test_a_header_that_asks_for_an_absurd_key_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_header_with_absurd_key_derivation_parameters_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     content = file_format.encode(HEADER, STATE, "secret")
     monkeypatch.setattr(file_format, "SCRYPT_BYTES_MAX", 1)
 
@@ -132,7 +132,9 @@ def test_a_header_that_asks_for_an_absurd_key_is_refused(monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("n", "r", "p"), [(65536, 1, 1), (2, 1, 1 << 22), (1 << 21, 8, 1), (3, 8, 1), (2, 0, 1)]
 )
-def test_a_key_that_would_take_too_long_is_refused_before_it_is_made(n: int, r: int, p: int) -> None:
+def test_a_key_derivation_that_would_take_too_long_is_refused_before_it_starts(
+    n: int, r: int, p: int
+) -> None:
     file = file_format.encode(pb.BackupHeader(), b"state", "passphrase")
     sealed = file_format.decode(file, "f")
     header = sealed.header

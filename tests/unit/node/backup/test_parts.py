@@ -30,7 +30,7 @@ def test_unchanged_part_has_the_same_bytes_in_the_next_backup():
     assert (sealed.open("passphrase"), sealed.header.format) == (b"other tasks" + FILES, 1)
 
 
-def test_wrong_passphrase_and_exchanged_parts_are_refused():
+def test_a_wrong_passphrase_and_swapped_parts_are_refused():
     straight, exchanged = encoded(b"one", b"two"), encoded(b"two", b"one")
     forged = exchanged[:-64] + straight[-64:-32]
 

@@ -46,7 +46,7 @@ def backup_of(manager_dir: ManagerDir) -> tuple[pb.BackupHeader, bytes]:
     return header, b"".join(store.snapshot())
 
 
-def test_the_survivor_keeps_everything_and_is_the_only_manager(manager_dir: ManagerDir) -> None:
+def test_the_surviving_manager_keeps_all_state_and_becomes_the_only_manager(manager_dir: ManagerDir) -> None:
     _, before = replayed(manager_dir.path / "raft")
 
     alone(manager_dir.path / "raft")
@@ -78,7 +78,9 @@ def test_recovery_is_refused_on_a_manager_that_has_not_received_the_state(tmp_pa
     assert (tmp_path / "journal").read_bytes() == before
 
 
-def test_a_restored_cluster_is_the_same_with_a_new_manager(manager_dir: ManagerDir, tmp_path: Path) -> None:
+def test_a_restored_cluster_keeps_its_state_and_has_a_new_manager(
+    manager_dir: ManagerDir, tmp_path: Path
+) -> None:
     header, state = backup_of(manager_dir)
     store = restored_store(header, state, now=NOW, rng=RNG)
     cluster = store.view.cluster()

@@ -16,7 +16,7 @@ from tests.unit.node.state_directories import NOW, a_state_directory
 
 
 @pytest.mark.parametrize("method", [repair.reset, repair.recover_as_single_manager])
-def test_only_the_daemons_user_repairs_its_files(tmp_path, monkeypatch, method):
+def test_only_the_daemons_user_may_repair_the_daemons_files(tmp_path, monkeypatch, method):
     path = a_state_directory(tmp_path / "state").path
     owner = os.geteuid()
     monkeypatch.setattr(repair, "os", SimpleNamespace(geteuid=lambda: owner + 1))

@@ -105,7 +105,7 @@ async def test_a_user_supplied_certificate_is_served_and_its_names_are_accepted(
     assert (await dashboard_setup._certificate_provider(config, Owner(), ())()).chain_pem == certificate + key
 
 
-def test_a_file_that_is_missing_or_no_certificate_keeps_the_daemon_from_starting(
+def test_a_missing_or_invalid_certificate_file_keeps_the_daemon_from_starting(
     config: DaemonConfig, tmp_path: Path
 ) -> None:
     (tmp_path / "text").write_text("hello")
@@ -119,7 +119,7 @@ def test_a_name_that_no_browser_sends_is_refused(config: DaemonConfig) -> None:
         dashboard_setup.make_dashboard(replace(config, dashboard_names=("bücher.example",)), Owner())
 
 
-def test_managers_have_a_key_in_common_and_other_nodes_have_none(config: DaemonConfig) -> None:
+def test_managers_share_a_dashboard_key_and_other_nodes_have_none(config: DaemonConfig) -> None:
     one, two = (dashboard_setup.make_dashboard(config, Owner(a_manager())) for _ in range(2))
 
     assert one._shared_key() == two._shared_key() != b""

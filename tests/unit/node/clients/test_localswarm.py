@@ -21,7 +21,7 @@ _NOBODY: Any = Mock()
 
 
 @pytest.mark.parametrize(("group", "mode"), [("", 0o600), (grp.getgrgid(os.getgid()).gr_name, 0o660)])
-async def test_socket_is_open_to_its_user_and_the_group_that_was_named(
+async def test_the_socket_is_accessible_to_its_owner_and_the_configured_group(
     group: str, mode: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "socket"
@@ -34,7 +34,7 @@ async def test_socket_is_open_to_its_user_and_the_group_that_was_named(
     assert (stat.S_IMODE(found.st_mode), found.st_gid) == (mode, os.getgid())
 
 
-async def test_a_group_that_does_not_exist_is_named(tmp_path: Path) -> None:
+async def test_the_error_for_an_unknown_socket_group_names_the_group(tmp_path: Path) -> None:
     with pytest.raises(FailedPrecondition, match="there is no group nobody-has-this"):
         await serve_socket(tmp_path / "socket", _NOBODY, _NOBODY, _NOBODY, group="nobody-has-this")
 
@@ -52,7 +52,9 @@ async def test_a_regular_file_at_the_socket_path_is_refused_and_not_deleted(tmp_
 @pytest.mark.parametrize(
     ("file", "told_file"), [(None, "/var/lib/swarmlet"), ("/var/lib/swarmlet/raft", "/var/lib/swarmlet/raft")]
 )
-async def test_a_full_disk_is_named(file: str | None, told_file: str, tmp_path: Path) -> None:
+async def test_the_error_for_a_full_disk_names_the_cause(
+    file: str | None, told_file: str, tmp_path: Path
+) -> None:
     async def init(_: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
         # As `write` raises it, which knows no names.
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), file)

@@ -35,7 +35,7 @@ def config(*, listen: str = "0.0.0.0:2377", advertise: str = "") -> DaemonConfig
     return DaemonConfig(Path("/state"), Path("/socket"), listen_addr=listen, advertise_addr=advertise)
 
 
-def test_an_address_without_a_port_gets_that_of_the_listener() -> None:
+def test_an_advertise_address_without_a_port_gets_the_listeners_port() -> None:
     assert advertise_address("10.0.0.9", "0.0.0.0:2400") == "10.0.0.9:2400"
     assert advertise_address("", "10.0.0.9:2400") == "10.0.0.9:2400"
     assert advertise_address("lo", "0.0.0.0:2400") == "127.0.0.1:2400"
@@ -72,7 +72,7 @@ def test_a_restart_with_another_address_updates_the_advertised_address(flags: Da
     assert with_current_address(found, flags) == found
 
 
-def test_an_address_that_a_command_chose_stays_until_the_daemon_gets_another() -> None:
+def test_an_address_set_by_a_command_is_kept_until_the_daemon_is_given_another() -> None:
     chosen = replace(BEFORE, advertise_addr="192.0.2.1:2377", chosen_beside="10.0.0.7")
 
     assert with_current_address(chosen, config(advertise="10.0.0.7")) == chosen
@@ -92,7 +92,7 @@ def test_without_flags_the_address_changes_only_if_the_host_has_a_single_candida
     assert with_current_address(BEFORE, config()).advertise_addr == "10.0.0.3:2377"
 
 
-def test_only_addresses_that_others_may_reach_are_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_addresses_that_other_hosts_can_reach_are_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = [
         ("lo", "127.0.0.1"),
         ("eth0", "169.254.10.1"),
@@ -107,7 +107,7 @@ def test_only_addresses_that_others_may_reach_are_candidates(monkeypatch: pytest
     assert advertise_address("", "0.0.0.0:2377") == "10.0.0.3:2377"
 
 
-def test_a_flag_that_is_no_address_is_refused() -> None:
+def test_a_flag_value_that_is_not_an_address_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="advertise address"):
         with_current_address(BEFORE, config(advertise="nowhere"))
 
@@ -118,7 +118,7 @@ def test_a_data_path_is_an_ipv4_address_or_an_interface(text):
         check_data_path(text, may_appear=True)
 
 
-def test_only_the_daemons_flag_may_name_an_interface_that_is_not_there_yet():
+def test_only_the_daemons_flag_may_name_an_interface_that_does_not_exist_yet():
     check_data_path("later0", may_appear=True)
 
     with pytest.raises(InvalidArgument, match='"later0" is not among the interfaces'):
@@ -133,7 +133,7 @@ def test_a_data_path_is_kept_until_the_daemon_is_given_another(tmp_path):
     assert with_current_address(joined, replace(config, data_path_addr="eth1")).data_path_addr == ""
 
 
-def test_a_join_from_an_address_that_the_host_lacks_names_the_flag() -> None:
+def test_the_error_for_joining_from_an_address_the_host_lacks_names_the_flag() -> None:
     (warning,) = nat_warnings("172.31.0.2:2377", "203.0.113.7")
 
     assert "--advertise-addr" in warning and "203.0.113.7" in warning
@@ -154,7 +154,7 @@ def test_overlay_traffic_over_a_public_address_gets_a_warning(monkeypatch: pytes
     assert exposure_warnings(public, config(), "process") == []
 
 
-def test_a_listener_at_the_advertised_address_moves_with_it() -> None:
+def test_a_listener_on_the_advertised_address_follows_an_address_change() -> None:
     listening = replace(BEFORE, listen_addr="10.0.0.1:2400", listen_beside="0.0.0.0:2377")
 
     assert with_current_address(listening, config(advertise="10.0.0.8")).listen_addr == "10.0.0.8:2400"
@@ -180,7 +180,9 @@ def test_a_listener_stays_on_the_host_when_a_routers_address_is_advertised() -> 
         ("10.0.0.1", ["10.0.0.8"], "10.0.0.1:2377"),
     ],
 )
-async def test_a_node_follows_the_interface_that_a_command_has_named(monkeypatch, requested, later, expected):
+async def test_a_node_follows_the_address_of_the_interface_that_a_command_named(
+    monkeypatch, requested, later, expected
+):
     addresses = [("eth1", "10.0.0.1")]
     monkeypatch.setattr("swarmlet.node.host.advertise._ipv4_addresses", lambda: iter(addresses))
     joined = with_choice(replace(BEFORE, was_local=True), requested, config())
@@ -212,7 +214,7 @@ def test_an_address_that_was_only_bindable_is_not_missed(nonlocal_bind, flag, ch
     namespaces.scratch(check)
 
 
-async def test_an_only_manager_returns_to_an_address_that_was_missing_at_one_boot(monkeypatch):
+async def test_a_single_manager_returns_to_an_address_that_was_missing_at_one_boot(monkeypatch):
     lan, tunnel = ("eth0", "10.0.0.1"), ("wg0", "10.9.0.1")
     membership, advertised = replace(BEFORE, managers=(BEFORE.advertise_addr,)), []
 

@@ -49,7 +49,7 @@ def install_engine(tmp_path: Path) -> None:
     program.chmod(0o755)
 
 
-async def test_host_without_an_engine_runs_programs(socket: Path) -> None:
+async def test_a_host_without_an_engine_uses_the_process_runtime(socket: Path) -> None:
     choice = await decide(config())
 
     assert choice.runtime == "process"
@@ -80,7 +80,7 @@ async def test_too_old_engine_is_an_error_without_fallback_to_the_process_runtim
             await decide(config())
 
 
-async def test_engine_that_is_installed_and_does_not_run_is_an_error(socket: Path, tmp_path: Path) -> None:
+async def test_an_installed_engine_that_is_not_running_is_an_error(socket: Path, tmp_path: Path) -> None:
     install_engine(tmp_path)
 
     with pytest.raises(FailedPrecondition, match=r"but there is .*/dockerd: start it, .* --runtime process"):

@@ -78,17 +78,17 @@ async def test_the_start_of_an_outage_survives_a_restart(outages_in):
     assert await outages_in((500, None, 1), (501, "self", 2)) == [(2, 501)]
 
 
-async def test_a_manager_that_was_away_while_others_led_reports_nothing(outages_in):
+async def test_a_manager_that_was_down_while_others_led_reports_no_outage(outages_in):
     assert await outages_in((0, "other", 1), (1, None, 1), (500, "other", 1), (501, "self", 2)) == []
 
 
-async def test_a_clock_that_is_set_forward_is_no_outage(outages_in):
+async def test_setting_the_clock_forward_is_not_an_outage(outages_in):
     assert await outages_in((0, "self", 1), (3600, "self", 1), (3602, "self", 1)) == []
 
 
-async def test_a_suspended_leader_that_nobody_could_replace_reports_that_time(outages_in):
+async def test_a_suspended_leader_that_was_not_replaced_reports_the_suspension_as_an_outage(outages_in):
     assert await outages_in((0, "self", 1), (60, "self", 1), (62, "self", 1), is_suspended=True) == [(0, 60)]
 
 
-async def test_a_suspended_follower_reports_nothing(outages_in):
+async def test_a_suspended_follower_reports_no_outage(outages_in):
     assert await outages_in((0, "other", 1), (60, "other", 1), is_suspended=True) == []

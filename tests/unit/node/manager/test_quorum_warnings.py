@@ -14,14 +14,14 @@ def warning(members, lost="", *, has_leader=True):
 
 
 @pytest.mark.parametrize(("members", "lost"), [("ab", ""), ("abc", ""), ("abcd", "d"), ("abcde", "e")])
-def test_no_loss_is_predicted_if_the_others_can_go_on(members, lost):
+def test_no_quorum_loss_is_predicted_if_the_other_managers_keep_a_majority(members, lost):
     said = warning(members, lost)
 
     assert '"swarmlet node demote a"' in said and "the swarm goes on" in said
     assert "inaccessible" not in said and "force-new-cluster" not in said
 
 
-def test_a_manager_that_the_majority_needs_is_told_to_demote_the_lost_one():
+def test_a_manager_needed_for_the_quorum_is_advised_to_demote_the_lost_manager():
     said = warning("abc", "c")
 
     assert "cannot reach C" in said and "leaves 1 managers out of 3" in said and "inaccessible" in said

@@ -80,7 +80,7 @@ async def test_readyz_succeeds_only_with_a_session_to_a_leader(address: str) -> 
     assert ready == (200, "ok\n")
 
 
-async def test_a_locked_manager_says_what_it_waits_for(address: str) -> None:
+async def test_a_locked_manager_reports_what_it_waits_for(address: str) -> None:
     daemon = Shown(pb.SwarmInfoResponse(local_node_state=pb.LOCAL_NODE_STATE_LOCKED))
     async with serving_metrics(address, daemon):
         status, output = await fetched(f"http://{address}/readyz")

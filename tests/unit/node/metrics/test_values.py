@@ -92,7 +92,7 @@ class Repaired:
         return Counts(answered=5, failed=1), Histogram()
 
 
-def test_repairs_are_counted_by_kind_from_zero_on() -> None:
+def test_repair_counters_are_exported_by_kind_and_start_at_zero() -> None:
     samples = Samples()
     collect_network(samples, cast(NodeNetwork, Repaired()))
 
@@ -150,7 +150,7 @@ def test_task_usage_is_labelled_with_service_task_name_and_id() -> None:
     assert samples.values[c.TASK_RECEIVED] == {("web", "web.2", "t1"): 7}
 
 
-def test_a_histogram_is_shown_as_prometheus_counts_it() -> None:
+def test_a_histogram_is_exported_in_the_prometheus_format() -> None:
     sizes = Histogram((1.0, 10.0))
     for value in (1, 2, 3, 50):
         sizes.observe(value)
@@ -168,7 +168,7 @@ def test_a_histogram_is_shown_as_prometheus_counts_it() -> None:
     ]
 
 
-def test_no_two_metrics_have_one_name() -> None:
+def test_metric_names_are_unique() -> None:
     names = [metric.name for metric in all_metrics()]
 
     assert len(set(names)) == len(names) > 30

@@ -51,7 +51,9 @@ def test_survivors_of_a_garbage_collection_stay_frozen_until_the_thaw_interval_h
 
 
 @pytest.mark.parametrize("generation", [1, 2])
-def test_a_daemon_with_few_objects_collects_what_has_survived_a_collection(monkeypatch, generation) -> None:
+def test_a_daemon_with_few_objects_also_collects_survivors_of_an_earlier_collection(
+    monkeypatch, generation
+) -> None:
     monkeypatch.setattr(eventloop, "_COLLECT_SECONDS", 0.001)
     monkeypatch.setattr(eventloop, "tune_allocator", lambda: None)
     monkeypatch.setattr(eventloop, "_SWITCH_SECONDS", sys.getswitchinterval())

@@ -76,7 +76,7 @@ def run_for(span: timedelta, work: Callable[[], Any], monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("ahead", [timedelta(minutes=50), timedelta(hours=3)])
-def test_a_node_whose_clock_is_ahead_does_not_renew_without_pause(
+def test_a_node_whose_clock_is_ahead_does_not_renew_in_a_tight_loop(
     ahead: timedelta, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster()
@@ -133,7 +133,7 @@ def test_a_certificate_from_a_clock_that_was_ahead_is_renewed_in_the_usual_time(
     assert renewer.identity.not_after < cluster.now + 2 * HOUR
 
 
-def test_a_clock_before_the_root_asks_for_no_certificate(monkeypatch) -> None:
+def test_a_node_whose_clock_is_before_the_roots_validity_requests_no_certificate(monkeypatch) -> None:
     cluster = Cluster()
     authority = Authority(cluster, lambda: cluster.now, lifetime=HOUR)
     renewer = kept(cluster.manager(), authority, lambda: datetime(1970, 1, 1, tzinfo=UTC))
@@ -181,7 +181,7 @@ def test_no_remedy_is_suggested_for_a_valid_certificate() -> None:
         (Unauthenticated("invalid join token"), "upgrade it"),
     ],
 )
-async def test_a_node_that_is_refused_learns_why(refusal: Exception, reason: str) -> None:
+async def test_a_node_whose_renewal_is_refused_gets_the_reason(refusal: Exception, reason: str) -> None:
     async def refuse(request: pb.IssueCertificateRequest, _peer: str) -> pb.IssueCertificateResponse:
         assert not request.token
         raise refusal

@@ -74,7 +74,7 @@ def caller(node_id: str = "m2", role_version: int = 10) -> Peer:
     return Peer(node_id, MANAGER, "c1", role_version)
 
 
-def test_a_caller_is_demoted_if_the_store_has_it_as_a_worker_or_not_at_all() -> None:
+def test_a_caller_counts_as_demoted_if_the_store_lists_it_as_a_worker_or_not_at_all() -> None:
     store = a_store(m2=MANAGER, m3=WORKER)
 
     assert not standing(store, FakeRaft()).is_demoted(caller("m2"))
@@ -82,7 +82,7 @@ def test_a_caller_is_demoted_if_the_store_has_it_as_a_worker_or_not_at_all() -> 
     assert standing(store, FakeRaft()).is_demoted(caller("gone"))
 
 
-def test_a_manager_that_still_has_its_vote_is_not_demoted_yet() -> None:
+def test_a_manager_that_is_still_a_raft_voter_does_not_count_as_demoted() -> None:
     assert not standing(a_store(m2=WORKER), FakeRaft("m2")).is_demoted(caller())
 
 

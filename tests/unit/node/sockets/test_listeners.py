@@ -51,7 +51,7 @@ def response(client):
 
 
 @pytest.mark.integration
-def test_a_daemon_serves_the_sockets_of_systemd_and_says_there_why_it_has_failed(place):
+def test_a_daemon_serves_systemds_sockets_and_reports_its_failure_on_them(place):
     local, docker = place / "a.sock", place / "a-docker.sock"
     with ExitStack() as stack:
         descriptors = []
@@ -77,7 +77,7 @@ def test_a_daemon_serves_the_sockets_of_systemd_and_says_there_why_it_has_failed
         assert "It has failed" in subprocess.run(info, capture_output=True, text=True, check=False).stderr
 
 
-def test_the_next_daemon_gets_the_same_socket_and_a_second_one_nothing(place):
+def test_a_restarted_daemon_gets_the_same_socket_and_a_concurrent_daemon_gets_none(place):
     first, second, third = (Listeners(place / "a.sock", "", "") for _ in range(3))
     first.open(keep=True)
     first.attach()
@@ -105,7 +105,7 @@ def test_an_empty_directory_at_the_socket_path_is_replaced_by_the_socket(place):
     assert list(place.iterdir()) == []
 
 
-def test_the_socket_for_tasks_is_never_put_where_a_link_leads(place):
+def test_the_task_socket_is_never_created_at_a_symlinks_target(place):
     (place / "other").mkdir()
     (place / "a.d").symlink_to("other")
     listeners = Listeners(place / "a.sock", "", "")
@@ -117,7 +117,7 @@ def test_the_socket_for_tasks_is_never_put_where_a_link_leads(place):
     assert list((place / "other").iterdir()) == []
 
 
-def test_without_a_daemon_a_socket_holder_refuses_clients_and_ends_once_nobody_needs_it(place, monkeypatch):
+def test_without_a_daemon_a_socket_holder_refuses_clients_and_exits_once_unused(place, monkeypatch):
     monkeypatch.setattr(holder, "RESTARTING_TIMEOUT_SECONDS", 0.0)
     with bind_private(place / "keeper") as handover, bind_private(place / "api") as listener:
         handover.listen()
@@ -132,7 +132,7 @@ def test_without_a_daemon_a_socket_holder_refuses_clients_and_ends_once_nobody_n
     assert list(place.iterdir()) == []
 
 
-def test_the_search_for_mounts_passes_over_processes_that_end_meanwhile(place, monkeypatch):
+def test_the_mount_search_skips_processes_that_exit_during_the_search(place, monkeypatch):
     def ended(original):
         def call(path, *words, **options):
             if path.name == "mountinfo":

@@ -88,7 +88,7 @@ def test_a_directory_that_is_in_use_empty_or_missing_is_refused_and_left_unchang
 @pytest.mark.integration
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data())
-def test_any_flipped_bit_of_the_journal_is_found_and_stays(
+def test_any_flipped_bit_in_the_journal_is_detected_and_left_unchanged(
     manager_dir: ManagerDir, data: st.DataObject
 ) -> None:
     whole = manager_dir.journal.read_bytes()
@@ -219,7 +219,7 @@ def test_an_expired_certificate_and_a_wrong_clock_are_errors(manager_dir: Manage
         assert len(texts) == 1 and output in texts[0]
 
 
-def test_a_version_from_the_future_is_an_error(manager_dir: ManagerDir) -> None:
+def test_an_object_version_from_the_future_is_an_error(manager_dir: ManagerDir) -> None:
     task = pb.Task()
     task.CopyFrom(manager_dir.task)
     task.version.index = 1000

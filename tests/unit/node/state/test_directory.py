@@ -36,7 +36,7 @@ def test_a_directory_of_an_older_version_is_marked_with_the_current_version(tmp_
     state.close()
 
 
-def test_what_a_later_version_adds_to_the_membership_is_no_damage(tmp_path: Path) -> None:
+def test_unknown_membership_fields_from_a_later_version_are_not_treated_as_damage(tmp_path: Path) -> None:
     state = StateDir(tmp_path)
     membership = Membership("one", "swarm", "10.0.0.1:2377", ("10.0.0.1:2377",))
     state.save_membership(membership)

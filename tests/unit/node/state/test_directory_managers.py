@@ -106,7 +106,7 @@ async def test_saving_the_membership_is_retried_on_a_full_disk(
 
 
 @pytest.mark.integration
-def test_a_membership_is_saved_whole_from_several_threads_at_once(tmp_path: Path) -> None:
+def test_concurrent_saves_from_several_threads_leave_an_intact_membership_file(tmp_path: Path) -> None:
     state = StateDir(tmp_path)
     memberships = [_with_managers(count) for count in range(8)]
 

@@ -106,7 +106,7 @@ def test_locked_keys_open_with_the_unlock_key_and_with_no_other(state: StateDir)
     assert keystore.keys.locks
 
 
-def test_nothing_on_disk_tells_the_keys_of_a_locked_manager(state: StateDir) -> None:
+def test_the_keys_of_a_locked_manager_cannot_be_read_from_the_disk(state: StateDir) -> None:
     keystore = a_manager(state, FIRST)
     secret = keystore.keys.ring.current.key
 
@@ -118,13 +118,13 @@ def test_nothing_on_disk_tells_the_keys_of_a_locked_manager(state: StateDir) -> 
     assert unlockkey.to_text(FIRST).encode() not in content
 
 
-def test_the_file_of_the_keys_is_for_its_owner_alone(state: StateDir) -> None:
+def test_the_key_file_is_accessible_only_to_its_owner(state: StateDir) -> None:
     a_manager(state).keys.follow(FIRST, 5)
 
     assert state.keys.stat().st_mode & 0o777 == 0o600
 
 
-def test_keys_of_another_manager_are_not_taken(state: StateDir) -> None:
+def test_the_keys_of_another_manager_are_refused(state: StateDir) -> None:
     a_manager(state, FIRST)
 
     with pytest.raises(InvalidUnlockKey):
@@ -229,7 +229,7 @@ def test_a_full_disk_leaves_the_keys_as_they_were(state: StateDir, monkeypatch: 
 # ---- becoming a manager, and a worker
 
 
-def test_a_promoted_worker_locks_itself_as_the_others_do(state: StateDir) -> None:
+def test_a_promoted_worker_adopts_the_clusters_autolock(state: StateDir) -> None:
     keystore = KeyStore.create(state, WORKER)
     keystore.save(WORKER)
     assert KeyStore.open(state, "one")[1] == WORKER
@@ -337,7 +337,7 @@ def opened_with(state: StateDir, *unlock_keys: bytes) -> KeyStore:
     after=st.sampled_from([b"", SECOND]),
     again=st.integers(0, 40),
 )
-def test_a_crash_at_any_moment_of_a_change_leaves_what_the_old_or_the_new_key_opens(
+def test_after_a_crash_during_a_key_change_the_old_or_the_new_key_opens_the_files(
     tmp_path_factory: pytest.TempPathFactory, crash: int, before: bytes, after: bytes, again: int
 ) -> None:
     path = tmp_path_factory.mktemp("crash")
@@ -406,7 +406,7 @@ def test_a_crash_at_any_moment_of_a_demotion_leaves_a_worker_or_a_manager(tmp_pa
     assert 5 < crashed < 60
 
 
-def test_a_ring_opens_what_its_former_keys_sealed_until_they_are_forgotten() -> None:
+def test_a_key_ring_opens_data_sealed_by_former_keys_until_they_are_dropped() -> None:
     first, second = SealingKey.generate(), SealingKey.generate()
     ring = KeyRing(first)
     sealed = ring.seal(b"data", b"here")

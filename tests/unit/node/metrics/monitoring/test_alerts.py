@@ -103,7 +103,7 @@ def a_swarm(*, running: int = 2, update: pb.UpdateState.ValueType = pb.UPDATE_ST
         ),
     ],
 )
-async def test_the_alert_that_fires_says_what_is_wrong(
+async def test_a_firing_alert_describes_the_fault(
     objects: Objects, told: Told, alerts: list[str], tmp_path: Path
 ) -> None:
     sheet = Samples()

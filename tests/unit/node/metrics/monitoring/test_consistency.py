@@ -79,7 +79,7 @@ def test_alerts_query_only_existing_metrics() -> None:
     ],
     ids=" ".join,
 )
-def test_promtool_finds_nothing_wrong(words: tuple[str, ...]) -> None:
+def test_promtool_reports_no_errors(words: tuple[str, ...]) -> None:
     done = subprocess.run(["promtool", *words], cwd=MONITORING, capture_output=True, text=True, check=False)
 
     assert done.returncode == 0, done.stdout + done.stderr
