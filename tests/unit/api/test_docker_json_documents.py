@@ -46,7 +46,7 @@ def every_key_changed(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", KIND_OF)
-def test_document_is_written_back_key_for_key(name: str) -> None:
+def test_a_parsed_document_is_serialized_back_with_the_same_keys_and_values(name: str) -> None:
     document = load(name)
 
     message = docker_json.from_docker(KIND_OF[name], document)
@@ -55,7 +55,7 @@ def test_document_is_written_back_key_for_key(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", KIND_OF)
-def test_keys_are_read_in_any_case(name: str) -> None:
+def test_json_keys_are_parsed_case_insensitively(name: str) -> None:
     document = load(name)
 
     message = docker_json.from_docker(KIND_OF[name], every_key_changed(document))
@@ -152,7 +152,7 @@ def test_empty_objects_are_written_with_the_keys_that_docker_always_writes() -> 
     assert node["Description"] == {"Platform": {}, "Resources": {}, "Engine": {}, "TLSInfo": {}}
 
 
-def test_what_is_internal_is_neither_written_nor_read() -> None:
+def test_internal_fields_are_neither_serialized_nor_parsed() -> None:
     cluster = pb.Cluster(root_ca=pb.RootCA(private_key_pem=b"SECRET KEY"))
     task = pb.Task(service_name="web", start_after=Timestamp(seconds=1))
     task.spec.container_spec.pull_auth = b"SECRET"
@@ -191,7 +191,7 @@ def test_an_unknown_enum_value_is_written_as_its_number() -> None:
 
 
 @pytest.mark.parametrize("ratio", [0.1, 0.25, 0.05, 1 / 3, 0.999999, 1e-7])
-def test_a_ratio_is_written_as_short_as_go_writes_it(ratio: float) -> None:
+def test_a_ratio_is_serialized_in_gos_shortest_form(ratio: float) -> None:
     config = pb.UpdateConfig(max_failure_ratio=ratio)
 
     written = docker_json.to_docker(config)["MaxFailureRatio"]
@@ -209,6 +209,6 @@ def test_the_largest_number_reads_back_from_its_shortest_form() -> None:
     assert docker_json.from_docker(pb.UpdateConfig, document) == config
 
 
-def test_time_that_docker_has_no_form_for_is_not_written() -> None:
+def test_a_time_that_docker_cannot_represent_is_omitted() -> None:
     with pytest.raises(ValueError, match="years 1 to 9999"):
         docker_json.to_docker(pb.Secret(created_at=Timestamp(seconds=10**15)))

@@ -39,7 +39,7 @@ slow_to_draw = settings(
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.DESCRIPTOR.name)
 @slow_to_draw
 @given(data=st.data())
-def test_what_was_written_reads_back_the_same(kind: type[Message], data: st.DataObject) -> None:
+def test_a_serialized_message_parses_back_unchanged(kind: type[Message], data: st.DataObject) -> None:
     message = without_empty_always(data.draw(messages(kind)))
 
     read = docker_json.from_docker(kind, json.loads(json.dumps(docker_json.to_docker(message))))
@@ -51,7 +51,7 @@ def test_what_was_written_reads_back_the_same(kind: type[Message], data: st.Data
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.DESCRIPTOR.name)
 @slow_to_draw
 @given(data=st.data())
-def test_what_was_read_is_written_the_same(kind: type[Message], data: st.DataObject) -> None:
+def test_a_parsed_document_serializes_back_unchanged(kind: type[Message], data: st.DataObject) -> None:
     written = docker_json.to_docker(data.draw(messages(kind)))
 
     assert docker_json.to_docker(docker_json.from_docker(kind, written)) == written
@@ -91,7 +91,7 @@ def _put_somewhere(container: Any, value: Any, data: st.DataObject) -> None:
         container[place] = value
 
 
-def test_maps_of_messages_and_numbers_beyond_single_precision_survive() -> None:
+def test_message_maps_and_numbers_beyond_single_precision_survive_a_round_trip() -> None:
     message = Struct()
     message.update(
         {"text": "x", "number": 0.1, "whole": 3, "yes": True, "none": None, "deep": {"a": [1, {}]}}

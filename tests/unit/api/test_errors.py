@@ -38,14 +38,14 @@ def test_an_unknown_code_is_an_internal_error() -> None:
     assert received.http_status == 500
 
 
-def test_a_method_that_an_older_daemon_does_not_have_is_said_to_need_an_upgrade() -> None:
+def test_a_method_that_an_older_daemon_lacks_raises_an_error_that_advises_an_upgrade() -> None:
     received = errors.from_code(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
 
     assert isinstance(received, errors.FailedPrecondition)
     assert received.message.endswith("upgrade it first")
 
 
-def test_a_follower_says_who_leads() -> None:
+def test_a_followers_error_names_the_leader() -> None:
     error = errors.NotLeader("10.0.0.1:2377")
 
     assert error.leader_address == "10.0.0.1:2377"
@@ -53,7 +53,7 @@ def test_a_follower_says_who_leads() -> None:
     assert errors.NotLeader().leader_address == ""
 
 
-def test_too_old_is_recognized_by_its_marker_or_by_the_message_of_an_older_manager():
+def test_a_too_old_error_is_recognized_by_its_marker_or_an_older_managers_message():
     code = grpc.StatusCode.FAILED_PRECONDITION
 
     assert type(errors.from_code(code, TOO_OLD)) is errors.TooOld

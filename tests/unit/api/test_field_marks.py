@@ -38,7 +38,7 @@ def test_the_name_of_an_apparmor_profile_stays_with_its_mode(sent, profile):
     assert requested.apparmor.profile == profile
 
 
-def test_a_field_needs_its_level_unless_it_is_false_or_unchanged():
+def test_a_field_needs_its_feature_level_unless_it_is_false_or_unchanged():
     spec = pb.TaskSpec(container_spec={"secrets": [{}, {"env": ["KEY"]}]})
 
     with pytest.raises(FailedPrecondition, match="a secret as a variable needs feature level 4"):

@@ -15,11 +15,11 @@ def is_id(text: str) -> bool:
 
 
 @given(st.integers(0, 2**64))
-def test_new_ids_have_the_form_of_ids(seed: int) -> None:
+def test_new_ids_match_the_id_format(seed: int) -> None:
     assert is_id(new_id(random.Random(seed)))
 
 
-def test_ids_follow_the_generator_and_differ() -> None:
+def test_ids_are_determined_by_the_generator_and_are_distinct() -> None:
     first, second = random.Random(1), random.Random(1)
 
     ids = [new_id(first) for _ in range(100)]
@@ -51,13 +51,13 @@ def test_the_same_text_split_into_different_parts_gives_different_ids() -> None:
 
 
 @given(st.integers(0, 36**10 - 1))
-def test_base_36_reads_back(number: int) -> None:
+def test_base_36_encoding_round_trips(number: int) -> None:
     assert int(to_base36(number, 10), 36) == number
     assert len(to_base36(number, 10)) == 10
 
 
 @pytest.mark.parametrize("number", [36**3, -1])
-def test_numbers_that_do_not_fit_are_refused(number: int) -> None:
+def test_numbers_too_large_for_the_encoding_are_refused(number: int) -> None:
     with pytest.raises(AssertionError):
         to_base36(number, 3)
 

@@ -61,7 +61,7 @@ def test_resuming_requests_all_new_lines_of_a_task_that_had_logged_nothing() -> 
     )
 
 
-def test_only_the_tasks_that_wrote_last_are_remembered(monkeypatch) -> None:
+def test_log_positions_are_kept_only_for_the_tasks_that_logged_most_recently(monkeypatch) -> None:
     monkeypatch.setattr("swarmlet.api.logposition.SOURCES_MAX", 3, raising=False)
     position = LogPosition(pb.LogOptions(follow=True, tail=-1), NOW)
 

@@ -63,7 +63,7 @@ def test_a_task_occupies_its_node_from_assignment_to_its_end() -> None:
     assert not is_occupying(a_task(pb.TASK_STATE_ASSIGNED, node_id=""))
 
 
-def test_a_task_that_is_reported_again_has_been_running_since_its_start() -> None:
+def test_a_task_reported_again_keeps_its_start_as_its_running_since_time() -> None:
     task = pb.Task(status=pb.TaskStatus(state=pb.TASK_STATE_RUNNING))
     task.running_since.seconds, task.status.timestamp.seconds = 100, 900
     assert in_state_since(task).seconds == 100

@@ -60,7 +60,7 @@ def test_go_template_syntax_is_supported(template: str, value: str) -> None:
     assert expand(template, context_of(labelled_task()), "env") == value
 
 
-def test_slot_of_a_global_task_is_its_node() -> None:
+def test_the_slot_placeholder_of_a_global_task_expands_to_its_node() -> None:
     context = context_of(make_task("t1", slot=0))
 
     assert expand("{{.Task.Slot}} {{.Task.Name}}", context, "env") == "node1 web.node1.t1"
@@ -80,16 +80,16 @@ def test_slot_of_a_global_task_is_its_node() -> None:
         ('{{$x := "12345678"}}' + "{{$x = print $x $x}}" * 30, "more than 250000 characters"),
     ],
 )
-def test_what_cannot_be_evaluated_is_rejected_with_the_reason(template: str, reason: str) -> None:
+def test_a_template_that_cannot_be_evaluated_is_rejected_with_the_reason(template: str, reason: str) -> None:
     with pytest.raises(InvalidArgument, match=f"expanding hostname failed: template: .*{reason}"):
         expand(template, context_of(labelled_task()), "hostname")
 
 
-def test_address_is_known_only_where_a_runtime_gives_one() -> None:
+def test_the_address_placeholder_works_only_if_the_runtime_supplies_an_address() -> None:
     assert expand("{{.Task.Address}}", context_of(make_task(), "127.64.0.1"), "args") == "127.64.0.1"
 
 
-def test_a_value_is_not_expanded_again() -> None:
+def test_an_expanded_value_is_not_expanded_again() -> None:
     task = make_task()
     task.service_labels["x"] = "{{.Task.ID}}"
 

@@ -32,7 +32,7 @@ GOOD = root_of(KEY)
         lambda: rsa_key(3072),
     ],
 )
-def test_roots_of_every_usual_kind_are_taken(key: Callable[[], SigningKey]) -> None:
+def test_root_certificates_of_all_common_kinds_are_accepted(key: Callable[[], SigningKey]) -> None:
     made = key()
     certificate = root_of(made)
 
@@ -94,7 +94,7 @@ def test_a_certificate_that_cannot_be_a_swarms_root_is_refused(certificate: byte
     # Keys are made anew in every process; what a test is called is not.
     ids=["none", "nonsense", "certificate", "cut", "other", "encrypted", "short", "ed25519", "secp256k1"],
 )
-def test_a_key_that_cannot_sign_is_refused_without_being_shown(key: bytes, text: str) -> None:
+def test_a_key_that_cannot_sign_is_refused_without_being_quoted(key: bytes, text: str) -> None:
     with pytest.raises(InvalidArgument, match=text) as refused:
         provided_root(GOOD, key, NOW)
 
@@ -110,7 +110,7 @@ def test_a_key_that_cannot_sign_is_refused_without_being_shown(key: bytes, text:
         x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH, x509.OID_CLIENT_AUTH, x509.OID_CODE_SIGNING]),
     ],
 )
-def test_a_restriction_that_spares_the_nodes_is_accepted(restriction) -> None:
+def test_a_root_restriction_that_does_not_affect_node_certificates_is_accepted(restriction) -> None:
     certificate = root_of(KEY, extra=restriction, is_critical=False)
 
     assert provided_root(certificate, KEY_PEM, NOW).certificate_pem == certificate

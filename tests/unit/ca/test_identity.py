@@ -21,7 +21,7 @@ SAVED = CLUSTER.manager("m1")
 SAVED_BYTES = SAVED.key_pem + SAVED.certificate_pem
 
 
-def test_identity_states_what_was_signed() -> None:
+def test_an_identity_exposes_the_fields_of_its_signed_certificate() -> None:
     identity = CLUSTER.identity("n7", WORKER, lifetime=timedelta(days=30))
 
     assert (identity.node_id, identity.role, identity.cluster_id) == ("n7", WORKER, CLUSTER_ID)
@@ -63,7 +63,7 @@ def test_certificate_that_names_no_node_is_refused() -> None:
 
 @pytest.mark.parametrize("part", ["certificate_pem", "key_pem", "root_pem"])
 @pytest.mark.parametrize("content", [b"", b"garbage", b"\xff\x00"])
-def test_part_that_is_no_pem_is_refused(part: str, content: bytes) -> None:
+def test_a_part_that_is_not_pem_is_refused(part: str, content: bytes) -> None:
     parts = {
         "certificate_pem": SAVED.certificate_pem,
         "key_pem": SAVED.key_pem,
@@ -77,7 +77,9 @@ def test_part_that_is_no_pem_is_refused(part: str, content: bytes) -> None:
 
 @pytest.mark.integration
 @given(st.integers(), st.integers(1, 90 * 24))
-def test_renewal_falls_between_half_and_four_fifths_of_the_life(seed: int, hours: int) -> None:
+def test_renewal_is_due_between_half_and_four_fifths_of_the_certificates_lifetime(
+    seed: int, hours: int
+) -> None:
     life = timedelta(hours=hours)
     signed = CLUSTER.now.replace(microsecond=0)
     identity = Identity(
@@ -106,12 +108,12 @@ def test_saved_identity_is_loaded(tmp_path: Path) -> None:
     assert Identity.load(tmp_path / "certificates") == SAVED
 
 
-def test_directory_without_an_identity_holds_none(tmp_path: Path) -> None:
+def test_a_directory_without_an_identity_file_loads_no_identity(tmp_path: Path) -> None:
     assert Identity.load(tmp_path) is None
     assert Identity.load(tmp_path / "missing") is None
 
 
-def test_file_is_for_its_owner_alone_whatever_the_umask(tmp_path: Path) -> None:
+def test_the_identity_file_is_owner_only_regardless_of_the_umask(tmp_path: Path) -> None:
     former = os.umask(0)
     try:
         SAVED.save(tmp_path / "certificates")
@@ -122,7 +124,7 @@ def test_file_is_for_its_owner_alone_whatever_the_umask(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "certificates").stat().st_mode) == 0o700
 
 
-def test_renewed_identity_replaces_the_former_and_leaves_nothing_aside(tmp_path: Path) -> None:
+def test_a_renewed_identity_replaces_the_old_one_and_leaves_no_extra_files(tmp_path: Path) -> None:
     renewed = CLUSTER.identity("m1", MANAGER)
     SAVED.save(tmp_path)
 

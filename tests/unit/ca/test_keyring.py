@@ -12,7 +12,7 @@ KEY = SealingKey.generate()
 
 
 @given(data=st.binary(), context=st.binary())
-def test_what_was_sealed_opens_again(data: bytes, context: bytes) -> None:
+def test_sealed_data_can_be_unsealed(data: bytes, context: bytes) -> None:
     sealed = KEY.seal(data, context)
 
     assert KEY.open(sealed, context) == data
@@ -20,7 +20,7 @@ def test_what_was_sealed_opens_again(data: bytes, context: bytes) -> None:
 
 
 @given(data=st.binary(), position=st.integers(min_value=0), bit=st.integers(0, 7))
-def test_a_changed_bit_is_noticed(data: bytes, position: int, bit: int) -> None:
+def test_a_flipped_bit_in_sealed_data_is_detected(data: bytes, position: int, bit: int) -> None:
     sealed = bytearray(KEY.seal(data, b"journal"))
     sealed[position % len(sealed)] ^= 1 << bit
 
@@ -29,12 +29,12 @@ def test_a_changed_bit_is_noticed(data: bytes, position: int, bit: int) -> None:
 
 
 @given(st.binary(max_size=2 * OVERHEAD_BYTES))
-def test_what_was_never_sealed_does_not_open(data: bytes) -> None:
+def test_data_that_was_never_sealed_cannot_be_unsealed(data: bytes) -> None:
     with pytest.raises(SealBroken):
         KEY.open(data, b"")
 
 
-def test_sealed_data_does_not_open_in_another_place_or_with_another_key() -> None:
+def test_sealed_data_cannot_be_unsealed_in_another_context_or_with_another_key() -> None:
     sealed = KEY.seal(b"state", b"frame 7")
 
     with pytest.raises(SealBroken):
@@ -43,7 +43,7 @@ def test_sealed_data_does_not_open_in_another_place_or_with_another_key() -> Non
         SealingKey.generate().open(sealed, b"frame 7")
 
 
-def test_a_ring_finds_older_keys_and_names_the_missing_one() -> None:
+def test_a_key_ring_finds_older_keys_and_names_a_missing_key_in_its_error() -> None:
     older = SealingKey.generate()
     ring = KeyRing(KEY, older)
 
@@ -53,6 +53,6 @@ def test_a_ring_finds_older_keys_and_names_the_missing_one() -> None:
         ring.find(b"\x07" * 8)
 
 
-def test_a_key_is_not_shown() -> None:
+def test_a_key_is_not_revealed_in_its_repr() -> None:
     assert KEY.key.hex() not in repr(KEY)
     assert repr(KEY.key) not in repr(KEY)

@@ -32,7 +32,7 @@ def sign(root: RootCA, csr_pem: bytes, **changes: object) -> x509.Certificate:
     return split_certificates(root.sign(csr_pem, **arguments))[0]  # type: ignore[arg-type]
 
 
-def test_root_is_a_ca_of_twenty_years_that_begins_a_day_ago() -> None:
+def test_the_root_is_a_ca_valid_for_twenty_years_and_backdated_by_a_day() -> None:
     (certificate,) = split_certificates(RootCA.create(NOW).certificate_pem)
 
     assert certificate.subject.rfc4514_string() == "CN=swarm-ca"
@@ -43,7 +43,7 @@ def test_root_is_a_ca_of_twenty_years_that_begins_a_day_ago() -> None:
     certificate.verify_directly_issued_by(certificate)
 
 
-def test_a_certificate_says_since_which_version_of_the_state_the_node_has_its_role() -> None:
+def test_a_certificate_records_the_state_version_at_which_the_node_got_its_role() -> None:
     root = RootCA.create(NOW)
 
     leaf = sign(root, new_key_and_csr()[1], role_version=1 << 40)
@@ -61,7 +61,7 @@ def test_digest_is_the_sha256_of_the_pem_in_50_base36_digits() -> None:
     assert int(digest, 36) == int(hashlib.sha256(root.certificate_pem).hexdigest(), 16)
 
 
-def test_digest_ignores_what_is_around_the_certificate() -> None:
+def test_the_digest_ignores_text_around_the_certificate() -> None:
     root = RootCA.create(NOW)
 
     assert root_digest(b"# a comment\n\n" + root.certificate_pem + b"\n\n") == root.digest()
@@ -77,7 +77,7 @@ def test_private_key_is_not_in_the_repr() -> None:
     assert "PRIVATE" not in repr(root)
 
 
-def test_leaf_states_node_role_and_cluster_and_serves_both_sides() -> None:
+def test_a_leaf_states_node_role_and_cluster_and_is_valid_for_client_and_server() -> None:
     root = RootCA.create(NOW)
 
     leaf = sign(root, new_key_and_csr()[1], role=pb.NODE_ROLE_MANAGER)
@@ -131,7 +131,7 @@ def test_subject_and_extensions_of_the_csr_are_ignored() -> None:
     assert not leaf.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
 
 
-def test_certificate_ends_with_the_root_at_the_latest() -> None:
+def test_a_certificate_expires_no_later_than_the_root() -> None:
     root = RootCA.create(NOW - timedelta(days=20 * 365 - 1))
 
     leaf = sign(root, new_key_and_csr()[1], lifetime=timedelta(days=90))
@@ -214,7 +214,7 @@ def pem_of(label: str, der: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("node_id", ["", "swarm-manager", "swarm-worker", "A", "a.b", "*", "a" * 64])
-def test_node_id_that_could_pass_for_something_else_is_refused(node_id: str) -> None:
+def test_an_ambiguous_node_id_is_refused(node_id: str) -> None:
     with pytest.raises(InvalidArgument, match="cannot be a node id"):
         sign(RootCA.create(NOW), new_key_and_csr()[1], node_id=node_id)
 

@@ -79,7 +79,7 @@ def provided(key: SigningKey) -> RootCA:
         (lambda: provided(ecdsa(ec.SECP521R1())), lambda: RootCA.create(NOW)),
     ],
 )
-async def test_nodes_of_every_step_of_a_rotation_accept_each_other(
+async def test_nodes_at_any_step_of_a_rotation_accept_each_other(
     old: Callable[[], RootCA], new: Callable[[], RootCA]
 ) -> None:
     cluster = a_cluster(old())
@@ -188,7 +188,7 @@ def test_an_identity_with_an_intermediate_and_two_roots_is_saved_and_loaded(tmp_
 
 
 @pytest.mark.integration
-async def test_a_machine_joins_at_every_step_with_the_token_that_is_then_shown() -> None:
+async def test_a_machine_can_join_at_every_rotation_step_with_the_current_token() -> None:
     cluster = a_cluster()
     cluster.join_tokens.worker = token_for(OLD)
     new = RootCA.create(NOW)

@@ -23,7 +23,7 @@ def a_token(seed: int = 1) -> str:
 
 
 @given(digests, st.integers())
-def test_every_generated_token_is_dockers_and_reads_back(digest: str, seed: int) -> None:
+def test_every_generated_token_has_dockers_format_and_can_be_parsed(digest: str, seed: int) -> None:
     token = tokens.generate(digest, random.Random(seed))
 
     prefix, version, shown_digest, secret = token.split("-")
@@ -31,7 +31,7 @@ def test_every_generated_token_is_dockers_and_reads_back(digest: str, seed: int)
     assert tokens.parse(token) == tokens.JoinToken(digest, secret)
 
 
-def test_a_token_made_by_docker_is_read() -> None:
+def test_a_token_generated_by_docker_is_parsed() -> None:
     token = "SWMTKN-1-1h8aps2yszaiqmz2l3oc5392pgk8e49qhx2aj3nyv0ui0hez2a-6qmn92w6bu3jdvnglku58u11a"
 
     parsed = tokens.parse(f"  {token}\n")
@@ -40,14 +40,14 @@ def test_a_token_made_by_docker_is_read() -> None:
     assert parsed.secret == "6qmn92w6bu3jdvnglku58u11a"
 
 
-def test_generate_refuses_what_is_no_digest() -> None:
+def test_generate_refuses_an_invalid_digest() -> None:
     with pytest.raises(ValueError, match="not the digest"):
         tokens.generate("z" * 50, random.Random(1))
 
 
 @pytest.mark.integration
 @given(st.text())
-def test_any_other_text_is_refused_as_an_invalid_argument(text: str) -> None:
+def test_text_that_is_not_a_token_is_refused_as_an_invalid_argument(text: str) -> None:
     with pytest.raises(InvalidArgument):
         tokens.parse(text)
 
@@ -83,7 +83,7 @@ def test_damaged_token_is_parsed_verbatim_or_refused_without_showing_its_secret(
         (a_token()[:-25] + "z" * 25, "fourth part is damaged"),
     ],
 )
-def test_refusal_says_what_is_wrong(text: str, reason: str) -> None:
+def test_the_error_for_an_invalid_token_names_the_defect(text: str, reason: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         tokens.parse(text)
 
@@ -97,7 +97,7 @@ def test_secret_is_not_in_the_repr() -> None:
     assert parsed.secret not in repr(parsed)
 
 
-def test_token_gives_the_role_that_it_was_made_for() -> None:
+def test_a_token_grants_the_role_that_it_was_generated_for() -> None:
     held = pb.JoinTokens(worker=a_token(1), manager=a_token(2))
 
     assert tokens.role_for(a_token(1), held) == pb.NODE_ROLE_WORKER
@@ -107,12 +107,12 @@ def test_token_gives_the_role_that_it_was_made_for() -> None:
 
 @pytest.mark.integration
 @given(st.text(), st.text(alphabet=BASE36 + "-é"))
-def test_no_text_but_the_token_itself_gives_a_role(text: str, worker: str) -> None:
+def test_only_the_exact_token_grants_a_role(text: str, worker: str) -> None:
     role = tokens.role_for(text, pb.JoinTokens(worker=worker, manager=a_token(2)))
 
     assert role in (None, pb.NODE_ROLE_WORKER)
     assert (role == pb.NODE_ROLE_WORKER) == (bool(worker) and text.strip() == worker)
 
 
-def test_cluster_without_tokens_lets_nobody_in() -> None:
+def test_a_cluster_without_tokens_refuses_every_join() -> None:
     assert tokens.role_for("", pb.JoinTokens()) is None

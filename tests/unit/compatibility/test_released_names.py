@@ -13,7 +13,7 @@ def lists(name):
 
 
 @lists("commands.txt")
-def test_every_released_command_has_its_flags(file):
+def test_every_released_command_still_has_its_released_flags(file):
     for line in file.read_text().splitlines():
         path, _, flags = line.partition(":")
         assert set(flags.split()) - accepted_flags(path) == set(), path
@@ -29,7 +29,7 @@ def accepted_flags(path):
 
 
 @lists("metrics.txt")
-def test_every_released_metric_has_its_type(file):
+def test_every_released_metric_still_has_its_released_type(file):
     current = {f"{metric.name} {metric.kind.value}" for metric in all_metrics()}
 
     assert set(file.read_text().splitlines()) - current == set()

@@ -78,7 +78,7 @@ def test_advice_names_the_awaited_volume_and_its_inactive_node(variant, user, is
         assert [cause_of(task.status) for task in cluster.running("db")] == [pb.TaskCause()]
 
 
-def test_a_task_that_waits_for_the_restore_is_no_warning(monkeypatch, capsys):
+def test_a_task_that_waits_for_the_restore_causes_no_warning(monkeypatch, capsys):
     with Cluster(a_node()) as cluster:
         at_level(cluster, CAUSES_LEVEL)
         change(cluster, cluster.view.cluster(), lambda it: setattr(it.recovery, "holds_tasks", True))

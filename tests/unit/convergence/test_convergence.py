@@ -83,7 +83,7 @@ def test_a_task_that_has_already_run_for_the_monitor_time_is_not_monitored_again
 
 
 @pytest.mark.parametrize("condition", [pb.RESTART_CONDITION_ON_FAILURE, pb.RESTART_CONDITION_NONE])
-def test_a_one_shot_service_is_done_when_it_has_ended_with_0(
+def test_a_one_shot_service_converges_when_it_exits_with_0(
     condition: pb.RestartCondition.ValueType,
 ) -> None:
     migration = one_shot(condition)
@@ -94,7 +94,7 @@ def test_a_one_shot_service_is_done_when_it_has_ended_with_0(
     assert watched.see(after=1)
 
 
-def test_there_is_nothing_to_wait_for_without_replicas() -> None:
+def test_a_service_without_replicas_converges_immediately() -> None:
     watched = Watched()
     watched.see(service(replicas=0))
 
@@ -116,7 +116,7 @@ def test_scaling_to_zero_waits_for_the_tasks_of_nodes_that_are_up() -> None:
     assert "Nothing to wait for" not in watched.text
 
 
-def test_a_global_service_that_no_node_is_to_run_is_done() -> None:
+def test_a_global_service_without_an_eligible_node_counts_as_converged() -> None:
     drained, down, other = node(1, "one"), node(2, "two"), node(2, "three")
     drained.spec.availability = pb.NODE_AVAILABILITY_DRAIN
     down.status.state = pb.NODE_STATE_DOWN
@@ -130,7 +130,7 @@ def test_a_global_service_that_no_node_is_to_run_is_done() -> None:
     )
 
 
-def test_a_global_service_is_waited_for_on_every_node_by_its_name() -> None:
+def test_a_global_service_is_awaited_on_every_node_and_each_is_shown_by_name() -> None:
     watched = Watched(node(1, "one"), node(2, "two"))
     failing = task(0, FAILED, identifier="b", node=NODE_IDS[1], err="no such image")
 
@@ -168,7 +168,7 @@ def test_a_changed_service_converges_only_after_the_cluster_had_time_to_start_an
     assert watched.see(after=1)
 
 
-def test_an_update_is_over_when_the_cluster_says_so() -> None:
+def test_an_update_is_finished_only_when_the_cluster_reports_its_completion() -> None:
     watched = Watched(version=6, revision=2)
     new = [task(n, identifier=f"n{n}", revision=2, image="nginx:2") for n in (1, 2)]
 
@@ -301,7 +301,7 @@ def test_progress_resets_the_wait_timeout() -> None:
         watched.see(after=60)
 
 
-def test_an_image_may_be_pulled_for_as_long_as_it_takes_unless_the_user_says_otherwise() -> None:
+def test_an_image_pull_has_no_time_limit_unless_the_user_sets_a_timeout() -> None:
     pulling = task(1, pb.TASK_STATE_PREPARING)
     pulling.status.message = "pulling image big:1"
     patient, impatient = Watched(), Watched(timeout=parse_wait_timeout("5m"))
@@ -316,7 +316,7 @@ def test_an_image_may_be_pulled_for_as_long_as_it_takes_unless_the_user_says_oth
         impatient.see(after=100)
 
 
-def test_an_update_that_pauses_between_tasks_is_no_lack_of_progress() -> None:
+def test_an_update_delay_between_tasks_does_not_count_as_lack_of_progress() -> None:
     watched = Watched(version=6, revision=2, timeout=parse_wait_timeout("10s"))
     watched.see(
         updating(pb.UPDATE_STATE_UPDATING), task(1, identifier="n", revision=2, image="nginx:2"), task(2)
@@ -326,7 +326,7 @@ def test_an_update_that_pauses_between_tasks_is_no_lack_of_progress() -> None:
     assert not watched.see(after=3600)
 
 
-def test_a_failure_that_nothing_replaces_ends_the_wait() -> None:
+def test_a_failed_task_that_is_not_replaced_ends_the_wait() -> None:
     once = one_shot(pb.RESTART_CONDITION_NONE)
     watched = Watched()
     watched.see(once, ended(once, FAILED, err="task: non-zero exit (3)"))
@@ -370,7 +370,7 @@ def test_an_update_that_cannot_be_rolled_back_advises_no_rollback() -> None:
     assert str(raised.value) == f"{message}. The update is paused: see `swarmlet service ps web`"
 
 
-def test_an_update_that_was_rolled_back_has_failed() -> None:
+def test_an_update_that_was_rolled_back_is_reported_as_failed() -> None:
     watched = Watched(version=6, revision=2)
     failed = task(1, FAILED, identifier="bad", revision=2, image="nginx:2", err="task: non-zero exit (1)")
     watched.see(updating(pb.UPDATE_STATE_UPDATING), failed)
@@ -433,7 +433,7 @@ def test_a_removed_service_ends_the_wait() -> None:
 # ---- details
 
 
-def test_more_than_twenty_tasks_have_no_lines_of_their_own() -> None:
+def test_per_task_progress_lines_are_omitted_above_twenty_tasks() -> None:
     watched = Watched()
 
     watched.see(service(replicas=25), *(task(n, identifier=f"t{n}x") for n in range(1, 26)))
@@ -447,7 +447,7 @@ def test_more_than_twenty_tasks_have_no_lines_of_their_own() -> None:
     )
 
 
-def test_scaling_leaves_tasks_of_the_revision_before_up_to_date() -> None:
+def test_after_scaling_the_tasks_of_the_previous_revision_count_as_up_to_date() -> None:
     scaled = service(replicas=5)
     scaled.spec_version.index = 2
 

@@ -43,9 +43,9 @@ def blamed(failures, running, *, is_only_replica=False):
         ({"a": FIVE_TIMES, "b": (5,)}, {"b": 60, "c": 60}, {"a"}),
     ],
 )
-def test_a_node_is_to_blame_for_five_failures_during_which_another_had_none(failures, running, expected):
+def test_a_node_is_blamed_for_five_failures_during_which_another_node_had_none(failures, running, expected):
     assert blamed(failures, running) == expected
 
 
-def test_an_only_replica_needs_no_other_one_to_blame_a_node():
+def test_a_single_replicas_failures_blame_a_node_without_a_comparison_replica():
     assert blamed({"a": FIVE_TIMES}, {}, is_only_replica=True) == {"a"}

@@ -47,7 +47,7 @@ def test_the_advice_for_an_old_python_names_only_the_distributions_own_tool(host
     assert named == tool.split()
 
 
-def test_a_script_with_the_line_ends_of_windows_is_sent_with_those_of_unix(host, tmp_path, monkeypatch):
+def test_a_script_with_crlf_line_endings_is_sent_with_lf(host, tmp_path, monkeypatch):
     script, sent = (CHECKOUT / SCRIPT).read_bytes(), []
     (tmp_path / "files").mkdir()
     (tmp_path / "files/bootstrap.sh").write_bytes(script.replace(b"\n", b"\r\n"))
@@ -66,7 +66,7 @@ def test_a_script_with_the_line_ends_of_windows_is_sent_with_those_of_unix(host,
 
 @pytest.mark.integration
 @pytest.mark.skipif(not (CHECKOUT / ".git").exists(), reason="needs a clone")
-def test_git_for_windows_keeps_the_line_ends(tmp_path):
+def test_git_for_windows_keeps_the_line_endings(tmp_path):
     git = ["git", "-c", "core.autocrlf=true", "-c", f"safe.directory={CHECKOUT}"]
 
     subprocess.run([*git, "checkout-index", f"--prefix={tmp_path}/", SCRIPT], cwd=CHECKOUT, check=True)

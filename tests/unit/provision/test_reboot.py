@@ -37,7 +37,7 @@ def fail_task(hosts):
 
 
 @pytest.mark.integration
-def test_workers_go_first_and_the_leader_last_and_no_label_stays(cluster, hosts):
+def test_workers_reboot_first_and_the_leader_last_and_no_reboot_label_remains(cluster, hosts):
     result = cluster.run(*REBOOT_ALL)
 
     assert result.stdout.splitlines() == [f"{name} was rebooted." for name in IN_ORDER], result.output
@@ -52,7 +52,7 @@ def test_either_nodes_or_all_must_be_named(cluster, hosts, words):
 
 
 @pytest.mark.parametrize("name", IN_ORDER)
-def test_a_second_run_finishes_and_reboots_no_host_twice(cluster, hosts, name):
+def test_a_second_run_finishes_the_reboot_and_reboots_no_host_twice(cluster, hosts, name):
     hosts.after_restart = interrupt_at(name)
     assert cluster.run(*REBOOT_ALL).exit_code != 0
 
@@ -61,7 +61,7 @@ def test_a_second_run_finishes_and_reboots_no_host_twice(cluster, hosts, name):
     assert hosts.restarted == IN_ORDER and hosts.labels() == set()
 
 
-def test_another_command_reboots_a_host_that_an_unfinished_one_has_rebooted(cluster, hosts):
+def test_a_different_command_reboots_a_host_again_that_an_unfinished_command_rebooted(cluster, hosts):
     hosts.set_state("three", pb.NODE_STATE_DOWN)
     cluster.run("node", "reboot", "--wait-timeout", "1ms", "two", "worker")
 
@@ -89,7 +89,7 @@ def test_a_reboot_label_from_days_ago_does_not_skip_its_host(cluster, hosts):
 
 
 @pytest.mark.integration
-def test_a_node_that_stays_away_stops_this_run_and_the_next_until_it_is_back(cluster, hosts):
+def test_a_node_that_does_not_return_blocks_this_run_and_the_next_until_it_is_back(cluster, hosts):
     hosts.after_restart = lambda name: name == "worker" and hosts.set_state(name, pb.NODE_STATE_DOWN)
 
     first, second = cluster.run(*REBOOT_ALL), cluster.run(*REBOOT_ALL)
@@ -109,7 +109,7 @@ def test_no_manager_reboots_while_another_is_down(cluster, hosts):
     assert "three is not Ready" in result.stderr and hosts.restarted == ["worker"]
 
 
-def test_nothing_reboots_unless_all_hosts_are_reached(cluster, hosts):
+def test_no_host_reboots_unless_all_hosts_are_reachable(cluster, hosts):
     hosts.refuses = lambda login: login == "root@one"
 
     result = cluster.run(*REBOOT_ALL)
@@ -135,7 +135,7 @@ def test_a_reboot_is_refused_if_the_leader_is_too_old_to_drain_on_shutdown(clust
     ],
     ids=["pinned", "claimed", "sticky", "constrained"],
 )
-def test_services_that_wait_for_their_node_are_named_first(cluster, hosts):
+def test_services_that_will_wait_for_their_node_are_listed_before_the_reboot(cluster, hosts):
     result = cluster.run(*REBOOT_ALL)
 
     assert result.stderr.startswith("service db stops, and waits for two, which has its data")
@@ -164,7 +164,7 @@ def test_a_service_that_does_not_return_stops_the_run_also_after_an_interruption
 
 
 @pytest.mark.parametrize("objects", [with_database(pin_volumes=False)])
-def test_a_service_that_was_broken_before_is_named_and_not_waited_for(cluster, hosts):
+def test_a_service_that_was_already_broken_is_reported_and_not_awaited(cluster, hosts):
     fail_task(hosts)
 
     result = cluster.run(*REBOOT_ALL)
@@ -172,7 +172,7 @@ def test_a_service_that_was_broken_before_is_named_and_not_waited_for(cluster, h
     assert "services that lack tasks already: db" in result.stderr and hosts.restarted == IN_ORDER
 
 
-def test_node_ls_names_the_hosts_that_ask_for_a_reboot_beside_the_same_table(cluster, hosts):
+def test_node_ls_lists_the_hosts_that_need_a_reboot_without_changing_its_table(cluster, hosts):
     before = cluster.run("node", "ls")
     hosts.edit(cluster.view.nodes.get("two"), lambda node: setattr(node.description, "reboot_required", True))
 
@@ -184,7 +184,7 @@ def test_node_ls_names_the_hosts_that_ask_for_a_reboot_beside_the_same_table(clu
 
 @pytest.mark.parametrize("command", [REBOOT_ALL, ("node", "upgrade", "--wait-timeout", "1ms")])
 @pytest.mark.parametrize("objects", [list(nodes("0.2.0"))])
-def test_managers_that_come_back_locked_are_named_first(cluster, hosts, command):
+def test_managers_that_will_come_back_locked_are_listed_before_the_reboot(cluster, hosts, command):
     def lock(it):
         it.spec.encryption_config.auto_lock_managers = True
 

@@ -50,7 +50,7 @@ def heartbeat_seconds(cluster):
     return cluster.view.cluster().spec.dispatcher.heartbeat_period_ns / SECOND_NS
 
 
-def test_each_active_node_is_drained_for_its_turn_and_ends_as_it_was(cluster, hosts):
+def test_each_active_node_is_drained_for_its_upgrade_and_then_restored(cluster, hosts):
     cluster.run("node", "update", "--availability", "pause", "two")
     before, seen = {node.id: node.spec for node in cluster.view.nodes}, []
     hosts.after_restart = lambda name: seen.append(cluster.view.nodes.get(name).spec.availability)
@@ -63,7 +63,7 @@ def test_each_active_node_is_drained_for_its_turn_and_ends_as_it_was(cluster, ho
     assert "Nothing to upgrade" in cluster.run(*UPGRADE).stdout
 
 
-def test_a_node_that_an_earlier_release_left_drained_is_finished_first(cluster, hosts):
+def test_a_node_that_an_earlier_release_left_drained_is_upgraded_first(cluster, hosts):
     cluster.run("node", "update", "--availability", "drain", "--label-add", "swarmlet.upgrade=active", "one")
 
     cluster.run(*UPGRADE)
@@ -73,7 +73,7 @@ def test_a_node_that_an_earlier_release_left_drained_is_finished_first(cluster, 
 
 
 @pytest.mark.integration
-def test_an_undrained_node_that_stays_away_also_stops_the_next_run(cluster, hosts):
+def test_an_undrained_node_that_does_not_return_also_blocks_the_next_run(cluster, hosts):
     hosts.after_restart = lambda name: hosts.set_state(name, pb.NODE_STATE_DOWN)
 
     results = [cluster.run(*UPGRADE, "--no-drain") for _ in range(2)]
@@ -82,7 +82,7 @@ def test_an_undrained_node_that_stays_away_also_stops_the_next_run(cluster, host
 
 
 @pytest.mark.integration
-def test_a_node_that_stays_away_stops_runs_for_other_nodes_until_the_advice_is_followed(cluster, hosts):
+def test_a_node_that_does_not_return_blocks_other_upgrades_until_the_advice_is_followed(cluster, hosts):
     hosts.after_restart = lambda name: name == "worker" and hosts.set_state(name, pb.NODE_STATE_DOWN)
     cluster.run(*UPGRADE, "worker")
 
@@ -170,7 +170,9 @@ def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
     ],
     ids=["colleague", "a host with another user", "whoever added it", "joined by hand"],
 )
-def test_a_node_is_reached_as_the_user_reaches_the_manager(cluster, hosts, monkeypatch, own, label, logins):
+def test_a_node_is_reached_with_the_same_ssh_settings_as_the_manager(
+    cluster, hosts, monkeypatch, own, label, logins
+):
     monkeypatch.setattr(Client, "remote", Destination(own))
     monkeypatch.setattr(HostFinder, "context_hosts", {"one": own})
     cluster.run("node", "update", "--label-add", f"{SSH_LABEL}={label}", "worker")

@@ -8,7 +8,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.provision import waiting
 
 
-def test_the_timeout_begins_again_whenever_less_work_is_left(monkeypatch):
+def test_the_timeout_restarts_whenever_the_remaining_work_shrinks(monkeypatch):
     slept = []
     monkeypatch.setattr(waiting, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept)))
 

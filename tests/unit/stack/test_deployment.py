@@ -37,7 +37,7 @@ def test_image_config_and_secret_change_together_in_the_order_of_the_dependencie
 
 
 @pytest.mark.integration
-def test_a_service_whose_dependency_fails_keeps_its_data_until_the_deployment_is_finished(swarm) -> None:
+def test_a_service_whose_dependency_fails_keeps_its_old_data_until_the_deployment_finishes(swarm) -> None:
     assert swarm.deploy_in_order(shop(2, STEP="crash:1")) == ["worker"]
     swarm.new_tasks()
     swarm.change_leader()
@@ -70,7 +70,7 @@ def test_deploying_the_old_file_after_a_failure_replaces_no_task_that_had_kept_i
     assert swarm.preview(shop(1)).changes == []
 
 
-def test_an_interrupted_deployment_is_finished_by_the_next_also_for_services_outside_the_file(swarm) -> None:
+def test_the_next_deployment_finishes_an_interrupted_one_even_for_services_not_in_the_file(swarm) -> None:
     without_worker = shop(2, SHOP.replace("  worker:", "  # worker:"))
 
     swarm.deploy_in_order(without_worker, is_interrupted=True)
@@ -86,7 +86,7 @@ def test_an_interrupted_deployment_is_finished_by_the_next_also_for_services_out
 
 
 @pytest.mark.integration
-def test_every_kind_of_rollback_brings_image_and_data_back(swarm) -> None:
+def test_every_kind_of_rollback_restores_the_image_and_the_data(swarm) -> None:
     swarm.deploy_in_order(shop(2, IMAGE="crash:2", ON_FAILURE="rollback"))
     assert swarm.runs("web") == FIRST
 
@@ -116,7 +116,7 @@ def test_a_rollback_undoes_one_deployment_also_of_a_service_without_tasks(swarm)
 
 
 @pytest.mark.integration
-def test_data_is_kept_as_long_as_a_revision_refers_to_it(swarm) -> None:
+def test_secret_and_config_data_is_kept_while_a_revision_refers_to_it(swarm) -> None:
     last = REVISIONS_SHOWN + 2
     for version in range(2, last + 1):
         swarm.deploy_in_order(shop(version))
@@ -131,7 +131,7 @@ def test_data_is_kept_as_long_as_a_revision_refers_to_it(swarm) -> None:
     assert len(swarm.view.secrets) == REVISIONS_SHOWN
 
 
-def test_dockers_client_which_stores_data_first_changes_no_service_with_it(swarm) -> None:
+def test_data_that_dockers_client_stores_first_does_not_change_any_service(swarm) -> None:
     swarm.update_data("config", "shop_site", "site2", from_stack=True)
 
     assert swarm.new_tasks() == []
@@ -172,7 +172,7 @@ def test_force_is_recorded_only_when_data_is_overwritten(swarm) -> None:
 
 
 @pytest.mark.parametrize("request_", [{"rollback": "previous"}, {"rollback": "revision", "revision": 1}])
-def test_a_rollback_names_a_removed_network_and_takes_a_new_one_of_that_name(request_) -> None:
+def test_a_rollback_reports_a_removed_network_and_accepts_a_new_one_of_the_same_name(request_) -> None:
     text = "services: {web: {image: web, networks: [NAME]}}\nnetworks: {NAME: }"
     with RecordingSwarm() as swarm:
         for name in ("old", "new"):

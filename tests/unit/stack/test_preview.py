@@ -33,7 +33,7 @@ def unplaced(swarm: Swarm, stack) -> dict[str, list[tuple[int, str]]]:
     return {c.name: [(each.tasks, each.reason) for each in c.unplaced] for c in changes if c.unplaced}
 
 
-def test_a_new_task_gets_the_room_of_the_one_that_it_replaces() -> None:
+def test_a_new_task_reuses_the_resources_of_the_task_that_it_replaces() -> None:
     with Swarm(a_node(memory=4 * GIB)) as swarm:
         swarm.deploy(web("resources: {reservations: {memory: 3G}}"))
 
@@ -43,7 +43,7 @@ def test_a_new_task_gets_the_room_of_the_one_that_it_replaces() -> None:
         }
 
 
-def test_services_of_a_plan_compete_for_nodes_and_a_removed_one_makes_room() -> None:
+def test_planned_services_compete_for_nodes_and_a_removed_service_frees_resources() -> None:
     large = "{image: a, deploy: {resources: {reservations: {memory: 3G}}}}"
     with Swarm(a_node(memory=4 * GIB)) as swarm:
         assert len(unplaced(swarm, a_stack(f"services: {{one: {large}, two: {large}}}"))) == 1
@@ -52,7 +52,7 @@ def test_services_of_a_plan_compete_for_nodes_and_a_removed_one_makes_room() -> 
         assert unplaced(swarm, a_stack(f"services: {{two: {large}}}")) == {}
 
 
-def test_a_global_service_without_a_node_is_named() -> None:
+def test_the_plan_reports_a_global_service_without_an_eligible_node() -> None:
     with Swarm(a_node()) as swarm:
         text = as_text(swarm.preview(web("mode: global, placement: {constraints: [node.labels.a==b]}")))
 
@@ -68,7 +68,7 @@ def test_trial_placement_is_skipped_with_a_warning_for_too_many_tasks(monkeypatc
     assert "too many to try" in preview.warnings[0]
 
 
-def test_a_paused_update_would_be_resumed() -> None:
+def test_the_plan_shows_that_a_paused_update_would_be_resumed() -> None:
     with Swarm(a_node()) as swarm:
         swarm.deploy(web("replicas: 2"))
         swarm.deploy(web("replicas: 2", image="missing:1"), seconds=60)
@@ -88,7 +88,7 @@ configs: {site: {content: "password ${KEY}"}}
 """
 
 
-def test_new_data_updates_every_user_and_a_secret_is_never_shown() -> None:
+def test_new_data_updates_every_service_that_uses_it_and_a_secret_is_never_shown() -> None:
     with Swarm(a_node()) as swarm:
         first = swarm.preview(a_stack(SECRETS, KEY="hunter2"))
         swarm.deploy(a_stack(SECRETS, KEY="hunter2"))

@@ -48,11 +48,11 @@ def test_volumes_that_a_third_service_mounts_go_to_a_node_that_suits_all():
     assert claims(specs) == {"db": "two", "files": "two"}
 
 
-def test_new_volume_follows_the_one_that_exists():
+def test_a_new_volume_is_placed_on_the_node_of_the_existing_volume():
     assert claims([a_spec("new"), a_spec("new", "old")], old="two") == {"new": "two"}
 
 
-def test_scheduler_chooses_if_all_services_share_one_volume():
+def test_the_scheduler_chooses_the_node_if_all_services_share_one_volume():
     assert claims([a_spec("a"), a_spec("a", "b")]) == {}
 
 
@@ -78,7 +78,7 @@ def test_a_step_of_pre_start_does_not_choose_the_node_of_a_large_service():
     assert claims([spec]) == {"a": "two"}
 
 
-def test_volumes_avoid_a_node_whose_room_other_services_have():
+def test_volumes_avoid_a_node_whose_resources_other_services_reserve():
     other = a_service("other")
     other.spec.task_template.resources.reservations.memory_bytes = 3 << 30
     task = a_task(other, 1, pb.TASK_STATE_RUNNING)
@@ -87,7 +87,7 @@ def test_volumes_avoid_a_node_whose_room_other_services_have():
     assert claims([a_spec("a", gib=2), a_spec("a", "b")], tasks=[task]) == {"a": "two", "b": "two"}
 
 
-def test_a_group_counts_the_room_that_the_one_before_it_takes():
+def test_a_volume_group_accounts_for_the_resources_that_the_previous_group_takes():
     specs = [a_spec("a", gib=15), a_spec("a", "b"), a_spec("c", gib=2), a_spec("c", "d")]
 
     assert claims(specs, x="one", y="one", z="one") == {"a": "two", "b": "two", "c": "one", "d": "one"}
@@ -109,7 +109,7 @@ def test_volumes_on_different_nodes_are_refused():
         claims([a_spec("a", "b")], a="one", b="two")
 
 
-def test_new_volume_follows_one_that_was_made_by_hand():
+def test_a_new_volume_is_placed_on_the_node_of_a_manually_created_volume():
     specs = [a_spec("new"), a_spec("new", "external")]
 
     assert claims(specs, is_claimed=False, external="two") == {"new": "two"}
@@ -144,7 +144,7 @@ def test_a_service_is_refused_a_folder_that_is_in_use_on_another_node():
     assert claims(after, deployed=after, is_claimed=False, folder="one", old="two") == {}
 
 
-def test_a_service_is_refused_a_volume_on_another_node_than_its_anonymous_one():
+def test_a_service_is_refused_a_volume_on_a_different_node_than_its_anonymous_volume():
     volumes = [pb.Volume(name=name, node_id=name, hostname=name, is_current=True) for name in ("one", "two")]
     volumes[0].unnamed.MergeFrom(pb.UnnamedVolume(service="web", target="/cache"))
     before, after = a_spec(), a_spec("two")

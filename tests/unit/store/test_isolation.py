@@ -76,7 +76,7 @@ def move_and_rename(tx):
         service.spec.name = "other"
 
 
-def test_every_method_of_tables_and_history_is_known_to_read_or_not():
+def test_every_method_of_tables_and_history_is_classified_as_reading_or_not():
     methods = (
         name for cls in (Table, History) for name, value in vars(cls).items() if inspect.isfunction(value)
     )
@@ -88,7 +88,7 @@ def test_every_method_of_tables_and_history_is_known_to_read_or_not():
 
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
-async def test_a_transaction_runs_again_after_a_proposed_write_of_what_it_has_read(read):
+async def test_a_transaction_is_retried_after_a_proposed_write_to_data_that_it_read(read):
     store, proposer = held_store(a_node(id="one"), a_node(id="two"), a_service("web", id="web"), TASK)
     indexes = []
 
@@ -130,7 +130,7 @@ async def test_a_batch_sees_a_proposed_update():
     assert await asyncio.gather(*writes) == [None, 0]
 
 
-async def test_unrelated_writes_share_a_sync_also_while_another_waits():
+async def test_unrelated_writes_share_a_sync_even_while_another_write_waits():
     store, proposer = held_store()
     writes = [start(store, only_config("a")), start(store, only_config("b"))]
     writes += [start(store, lambda tx, name=name: tx.create(a_service(name))) for name in "cdef"]
@@ -163,7 +163,7 @@ async def test_writes_wait_behind_a_waiting_reader_so_that_it_cannot_starve():
     await asyncio.gather(*writes)
 
 
-async def test_many_writers_of_one_object_run_twice_each_and_none_gives_up():
+async def test_each_of_many_writers_of_one_object_runs_twice_and_none_fails():
     store, proposer = held_store(a_service(id="web", replicas=0))
 
     def add_replica(tx):
@@ -178,7 +178,7 @@ async def test_many_writers_of_one_object_run_twice_each_and_none_gives_up():
     assert (store.view.services.get("web").spec.mode.replicated.replicas, store.conflicts) == (100, 99)
 
 
-async def test_a_cancelled_waiter_holds_nobody_up():
+async def test_a_cancelled_waiter_blocks_no_other_writer():
     store, proposer = held_store()
     writes = [start(store, only_config("a")), start(store, only_config("b"))]
     writes.append(start(store, lambda tx: tx.create(a_config("c"))))
@@ -191,7 +191,7 @@ async def test_a_cancelled_waiter_holds_nobody_up():
 
 
 @pytest.mark.parametrize("error", [NotLeader(), Unavailable("discarded")])
-async def test_nobody_is_refused_for_a_write_that_then_fails(error):
+async def test_no_transaction_is_refused_because_of_a_proposed_write_that_later_fails(error):
     store, proposer = held_store()
     failing, waiting = start(store, only_config("a")), start(store, only_config("b"))
     await proposer.until_idle()
@@ -205,7 +205,9 @@ async def test_nobody_is_refused_for_a_write_that_then_fails(error):
 
 @pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "unknown outcome"])
 @pytest.mark.parametrize(("is_applied", "names"), [(True, ["a"]), (False, ["b"])], ids=["applied", "lost"])
-async def test_a_write_in_doubt_counts_until_a_later_entry_settles_it(is_cancelled, is_applied, names):
+async def test_a_write_with_an_unknown_outcome_stays_pending_until_a_later_entry_settles_it(
+    is_cancelled, is_applied, names
+):
     store, proposer = held_store()
     abandoned = start(store, only_config("a"))
     await proposer.until_idle()
@@ -225,7 +227,7 @@ async def test_a_write_in_doubt_counts_until_a_later_entry_settles_it(is_cancell
     assert not store._queue.in_doubt
 
 
-async def test_a_write_behind_one_that_stays_in_doubt_is_certainly_not_done():
+async def test_a_write_blocked_by_one_with_an_unknown_outcome_fails_with_a_definite_outcome():
     store, proposer = held_store()
     writes = [start(store, only_config("a")), start(store, only_config("b"))]
 

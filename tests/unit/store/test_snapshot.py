@@ -88,7 +88,7 @@ async def test_a_snapshot_excludes_later_changes() -> None:
     assert other.operation_index("later") is None
 
 
-async def test_the_same_log_gives_the_same_bytes() -> None:
+async def test_the_same_log_produces_identical_snapshot_bytes() -> None:
     store = a_full_store()
     proposer = LocalProposer(store)
     store.attach(proposer)

@@ -112,7 +112,7 @@ async def test_a_removal_and_a_concurrent_new_reference_never_both_succeed(seed:
         assert is_there or not store.view.services.find(kind, value.id)
 
 
-async def test_no_task_is_given_to_a_node_that_was_removed_meanwhile() -> None:
+async def test_no_task_is_assigned_to_a_concurrently_removed_node() -> None:
     store = make_store(node := a_node(), task := a_task(a_service(), 1, pb.TASK_STATE_PENDING))
     late = Transaction(store.view, lambda: "unused")
     given = pb.Task()
@@ -161,7 +161,7 @@ async def test_an_update_that_always_loses_the_race_raises_conflict_at_the_retry
         await store.batch([change])
 
 
-async def test_an_operation_done_twice_changes_the_state_once() -> None:
+async def test_a_repeated_operation_changes_the_state_only_once() -> None:
     store = make_store(service := a_service(replicas=1))
 
     def add_one(tx: Transaction) -> None:
@@ -180,7 +180,7 @@ async def test_an_operation_done_twice_changes_the_state_once() -> None:
     assert store.operation_index("other") is None
 
 
-async def test_a_refused_operation_may_be_done_later() -> None:
+async def test_a_refused_operation_can_be_retried_successfully() -> None:
     store = make_store(service := a_service("web"))
     with pytest.raises(AlreadyExists):
         await store.update(lambda tx: tx.create(a_service("web")), operation_id="op")
@@ -191,7 +191,7 @@ async def test_a_refused_operation_may_be_done_later() -> None:
     assert store.operation_index("op") == store.applied_index
 
 
-async def test_the_oldest_operations_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_oldest_operation_ids_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "OPERATIONS_REMEMBERED", 2)
     store = make_store()
 

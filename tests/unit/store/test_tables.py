@@ -8,7 +8,7 @@ from swarmlet.store.tables import kind_of, slot_key
 from tests.builders import a_config, a_network, a_node, a_secret, a_service, a_task, make_store
 
 
-def test_services_are_found_by_what_they_use() -> None:
+def test_services_are_indexed_by_the_objects_that_they_reference() -> None:
     network, other, secret, config = a_network("n"), a_network("o"), a_secret(), a_config()
     service = a_service("web", networks=[pb.NetworkAttachmentConfig(target=other.id)])
     template = service.spec.task_template
@@ -50,7 +50,7 @@ async def test_updating_a_task_keeps_its_position_in_the_table_and_the_service_i
     assert [task.id for task in store.view.tasks.find("state", pb.TASK_STATE_STARTING)] == ids[1:]
 
 
-def test_tasks_of_one_slot_share_its_key() -> None:
+def test_tasks_of_the_same_slot_share_an_index_key() -> None:
     service = a_service()
     old, new, second = a_task(service, 1, node_id="n1"), a_task(service, 1, node_id="n2"), a_task(service, 2)
     on_one, on_two = a_task(service, 0, node_id="n1"), a_task(service, 0, node_id="n2")
@@ -71,7 +71,7 @@ def test_tasks_without_a_node_are_not_indexed_by_node() -> None:
     assert view.tasks.count("node", "n1") == 1
 
 
-def test_nodes_are_found_by_hostname_and_by_the_beginning_of_their_id() -> None:
+def test_nodes_are_found_by_hostname_and_by_id_prefix() -> None:
     one, other = a_node("host", id="abc" + "0" * 22), a_node("host", id="abd" + "0" * 22)
 
     view = make_store(one, other).view

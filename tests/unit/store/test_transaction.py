@@ -81,7 +81,7 @@ async def test_an_empty_transaction_is_not_proposed() -> None:
     assert store.applied_index == 0
 
 
-async def test_an_error_in_the_change_leaves_nothing_behind() -> None:
+async def test_an_exception_in_a_transaction_leaves_the_store_unchanged() -> None:
     store = make_store()
 
     def half(tx: Transaction) -> None:
@@ -122,7 +122,7 @@ async def test_create_stores_a_copy_of_the_callers_object() -> None:
 # ---- refusals
 
 
-async def test_taken_ids_and_names_are_refused() -> None:
+async def test_duplicate_ids_and_names_are_refused() -> None:
     store = make_store(service := a_service("web"))
 
     with pytest.raises(AlreadyExists, match=r"service service.* already exists"):
@@ -283,7 +283,7 @@ async def test_a_freed_name_can_be_reused_in_the_same_transaction() -> None:
     assert store.view.services.by_name("other") is None
 
 
-async def test_two_objects_swap_their_names() -> None:
+async def test_two_objects_can_swap_their_names_in_one_transaction() -> None:
     store = make_store(one := a_service("one"), two := a_service("two"), a_service("free"))
 
     def swap(tx: Transaction) -> None:
@@ -298,7 +298,7 @@ async def test_two_objects_swap_their_names() -> None:
     assert store.view.services.by_name("tmp") is None
 
 
-async def test_one_name_twice_in_a_transaction_is_refused() -> None:
+async def test_using_one_name_twice_in_a_transaction_is_refused() -> None:
     store = make_store(one := a_service("one"))
 
     def twice(tx: Transaction) -> None:
@@ -332,7 +332,7 @@ def test_an_entry_that_changes_an_object_twice_is_refused() -> None:
     assert len(store.view.services) == 0
 
 
-def test_an_entry_that_gives_one_name_twice_is_refused() -> None:
+def test_an_entry_that_assigns_one_name_twice_is_refused() -> None:
     store = make_store()
     entry = pb.Transaction(operation_id="x")
     for _ in range(2):

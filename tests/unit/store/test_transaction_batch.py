@@ -68,7 +68,7 @@ async def test_a_unit_is_never_split() -> None:
     assert sizes_of(proposer) == [nearly, nearly + 5, CHANGES_MAX + 5, 1]
 
 
-async def test_a_unit_that_fails_is_left_out_whole() -> None:
+async def test_a_failing_unit_is_dropped_entirely() -> None:
     store = make_store(service := a_service("web"))
     proposer = local(store)
 
@@ -111,7 +111,7 @@ async def test_a_name_conflict_drops_only_the_conflicting_unit() -> None:
     assert len(store.view.tasks) == 2
 
 
-async def test_units_see_what_units_before_them_did_to_an_object() -> None:
+async def test_a_unit_sees_the_changes_of_earlier_units_in_the_batch() -> None:
     store = make_store(service := a_service(replicas=0))
     proposer = local(store)
 
@@ -218,7 +218,7 @@ def unit_of(ids: list[str], label_bytes: int, *, fails: bool) -> Callable[[Trans
     return unit
 
 
-def test_the_size_of_a_transaction_is_kept_as_it_grows_and_shrinks() -> None:
+def test_the_size_of_a_transaction_is_tracked_as_it_grows_and_shrinks() -> None:
     store = make_store(service := a_service("web"))
     tx = Transaction(store.view, an_id)
     current = store.view.services.get(service.id)

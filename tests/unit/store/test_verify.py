@@ -106,7 +106,7 @@ def _three_on_a_node(tables: Tables) -> None:
         tables.tasks.put(a_task(service, 0, node_id=node.id))
 
 
-def test_tables_that_are_right_have_no_violations(tables: Tables) -> None:
+def test_consistent_tables_have_no_violations(tables: Tables) -> None:
     assert list(violations(tables, 1)) == []
     assert list(dangling_references(tables)) == []
 
@@ -129,7 +129,9 @@ def test_tables_that_are_right_have_no_violations(tables: Tables) -> None:
         (_three_on_a_node, "should run on node"),
     ],
 )
-def test_each_kind_of_damage_is_named(tables: Tables, damage: Callable[[Tables], None], said: str) -> None:
+def test_each_kind_of_corruption_is_reported(
+    tables: Tables, damage: Callable[[Tables], None], said: str
+) -> None:
     damage(tables)
 
     assert any(said in text for text in violations(tables, 1)), list(violations(tables, 1))

@@ -26,7 +26,7 @@ def names(changes: list[ObjectChange]) -> list[str]:
     return [c.current.spec.name for c in changes if isinstance(c.current, pb.Service)]
 
 
-async def test_watcher_sees_what_comes_after_its_view_and_nothing_before() -> None:
+async def test_a_watcher_sees_only_changes_made_after_its_view() -> None:
     store = make_store(a_service("before"))
 
     with store.watching() as watcher:
@@ -60,7 +60,7 @@ async def test_there_is_no_change_without_an_object() -> None:
         ObjectChange(pb.CHANGE_KIND_DELETE, 1, None, None)
 
 
-async def test_watcher_waits_until_something_it_wants_changes() -> None:
+async def test_a_watcher_blocks_until_a_change_matches_its_filter() -> None:
     store = make_store()
 
     with store.watching(lambda change: isinstance(change.current, pb.Task)) as watcher:
@@ -76,7 +76,7 @@ async def test_watcher_waits_until_something_it_wants_changes() -> None:
     assert [c.current.id for c in changes] == [task.id]
 
 
-async def test_a_read_that_is_cancelled_loses_nothing() -> None:
+async def test_a_cancelled_read_loses_no_changes() -> None:
     store = make_store()
 
     with store.watching() as watcher:
@@ -90,7 +90,7 @@ async def test_a_read_that_is_cancelled_loses_nothing() -> None:
     assert names(changes) == ["one"]
 
 
-async def test_a_refused_transaction_is_not_seen() -> None:
+async def test_a_refused_transaction_is_not_delivered_to_watchers() -> None:
     store = make_store(service := a_service())
     outdated = pb.Transaction(operation_id="x")
     outdated.changes.add(kind=pb.CHANGE_KIND_UPDATE, expected_version=99).object.service.CopyFrom(service)

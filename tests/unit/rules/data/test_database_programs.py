@@ -61,5 +61,5 @@ def test_image_and_arguments_decide_whether_another_service_is_a_second_server(i
         ("dumb-init --single-child mysqld", True),
     ],
 )
-def test_the_value_of_an_option_for_the_images_entrypoint_is_no_server(line, is_server):
+def test_an_option_value_for_the_images_entrypoint_is_not_mistaken_for_a_server(line, is_server):
     assert starts_server(shlex.split(line)) == is_server

@@ -72,7 +72,7 @@ def test_all_constraints_have_to_be_satisfied() -> None:
     assert node_matches([], the_node())
 
 
-def test_a_node_without_an_address_is_in_no_network() -> None:
+def test_a_node_without_an_address_matches_no_subnet_constraint() -> None:
     node = the_node()
     node.status.addr = ""
 
@@ -102,5 +102,5 @@ def test_an_invalid_constraint_is_refused_with_dockers_message(expression: str, 
     assert str(error.value) == message
 
 
-def test_a_stored_constraint_that_cannot_be_read_is_satisfied_by_no_node() -> None:
+def test_a_stored_constraint_that_cannot_be_parsed_matches_no_node() -> None:
     assert not node_matches(["nonsense"], the_node())

@@ -48,7 +48,7 @@ def result_of(steps):
         (task("a", pb.TASK_STATE_FAILED, **LOST), task("b"), "b"),
     ],
 )
-def test_a_slot_belongs_to_its_newest_desired_task_unless_a_lost_one_is_back(old, new, expected):
+def test_a_slot_belongs_to_its_newest_desired_task_unless_a_lost_task_has_returned(old, new, expected):
     old.sequence, new.sequence = 1, 2
     nodes = {"a": node("a"), "b": node("b"), "down": node("down", pb.NODE_STATE_DOWN)}
 
@@ -56,7 +56,7 @@ def test_a_slot_belongs_to_its_newest_desired_task_unless_a_lost_one_is_back(old
         assert result_of(slot_nodes(tasks, nodes.get)).get(1) == expected
 
 
-def test_between_equal_zones_one_that_is_uneven_inside_comes_first():
+def test_among_equal_zones_an_internally_unbalanced_zone_ranks_first():
     spread = Spread([ZONE], map(node, ["a1", "a2", "a2", "a2", "b1", "b2", "b3", "b4"]))
 
     assert spread.crowding(node("a1")) < spread.crowding(node("b5")) < spread.crowding(node("b1"))
@@ -70,7 +70,7 @@ def test_a_preference_for_an_unknown_key_is_ignored():
 
 @pytest.mark.integration
 @given(st.lists(st.tuples(st.sampled_from(["a1", "a2", "b1", "c1", "c2"]), st.booleans()), max_size=12))
-def test_slots_rank_as_if_the_highest_on_the_fullest_node_of_the_fullest_zone_went_each_time(slots):
+def test_slots_rank_by_repeatedly_removing_the_highest_on_the_fullest_node_and_zone(slots):
     names = {number: name for number, (name, _) in enumerate(slots, start=1)}
     faults = {number: int(is_broken) for number, (_, is_broken) in enumerate(slots, start=1)}
 

@@ -31,7 +31,7 @@ def test_a_later_report_keeps_a_revisions_calls_but_clears_their_refusals():
     assert shown(after(callers, FRONT)) == [(80, False, False), (81, False, False)]
 
 
-def test_the_calls_of_an_earlier_revision_are_outdated_until_the_new_one_calls():
+def test_an_earlier_revisions_calls_are_marked_outdated_until_the_new_revision_calls():
     callers = after(after([], FRONT, 80), RELEASED)
     assert shown(callers) == [(80, True, False)]
 
@@ -39,7 +39,7 @@ def test_the_calls_of_an_earlier_revision_are_outdated_until_the_new_one_calls()
     assert shown(after(callers, FRONT)) == [(80, False, False)]
 
 
-def test_a_removed_service_calls_nothing_and_other_callers_stay():
+def test_a_removed_services_calls_are_dropped_and_other_callers_are_kept():
     other = pb.ServiceCaller(service_id="other", name="other", port=80)
 
     assert after(after([other], FRONT, 80), None) == [other]

@@ -27,7 +27,7 @@ def ports(*texts: str) -> list[pb.PortConfig]:
         ("8080:80", [], None),
     ],
 )
-def test_a_port_leads_to_the_target_that_the_task_has(
+def test_a_published_port_maps_to_the_tasks_own_target_port(
     published: str, own: list[str], target: int | None
 ) -> None:
     assert targets_in_task(ports(*own))(ports(published)[0]) == target

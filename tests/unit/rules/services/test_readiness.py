@@ -78,7 +78,7 @@ def test_a_start_period_extends_the_stall_limit_and_replaces_that_of_routes(
         (pb.TASK_STATE_SHUTDOWN, True, False, False),
     ],
 )
-def test_a_late_task_fails_its_update_only_while_it_runs_and_is_checked(
+def test_a_task_that_is_late_to_listen_fails_its_update_only_while_running_and_checked(
     desired, is_reported, no_port_check, is_overdue
 ):
     service = a_service(no_port_check=no_port_check)
@@ -124,7 +124,7 @@ def test_at_most_64_ports_are_learned():
     [(GOOD, [80, 81, 82], [80, 81]), (EARLIER, [80, 82], []), (LATER, [80, 82], [])],
     ids=["same revision", "rollback", "release"],
 )
-def test_a_port_is_forgotten_only_with_its_revision(digest, listening, called):
+def test_a_learned_port_is_dropped_only_with_its_revision(digest, listening, called):
     before = learned(replica(80, 81, called=[80, 81]))
 
     known = learned(replica(80, 82), known=before, digest=digest)
@@ -178,11 +178,11 @@ def test_stored_random_ports_are_replaced_only_if_their_number_grows_or_a_port_i
     assert learned(replica(*ports), known=before).other == other
 
 
-def test_nothing_is_expected_in_a_first_deployment():
+def test_no_ports_are_expected_in_a_first_deployment():
     assert readiness.expected_ports(a_service(), endpoint(published(8080, 80))) == pb.ExpectedPorts()
 
 
-def test_nothing_is_expected_without_the_port_check():
+def test_no_ports_are_expected_without_the_port_check():
     service = a_service(no_port_check=True)
     service.known_ports.CopyFrom(learned(replica(80, called=[80])))
 
@@ -205,7 +205,7 @@ def test_a_called_port_is_required_of_further_replicas_of_its_revision():
 
 
 @pytest.mark.parametrize("digest", [None, EARLIER], ids=["same revision", "release"])
-def test_a_port_is_required_while_one_of_its_callers_stays_as_it_is(digest):
+def test_a_port_is_required_while_one_of_its_callers_is_unchanged(digest):
     known = learned(replica(5432, 9010, 40000))
     callers = [caller(5432), caller(5432, "worker", is_outdated=True), caller(7000)]
 
@@ -279,7 +279,7 @@ def test_a_published_port_with_one_new_target_is_expected_there(ports, ports_exp
         ({9010, 41000, 42000}, True),
     ],
 )
-def test_a_task_listens_elsewhere_with_a_new_fixed_port_or_more_random_ones(listening, has_moved):
+def test_a_new_fixed_port_or_more_random_ports_mean_that_a_task_listens_elsewhere(listening, has_moved):
     ports = pb.ExpectedPorts(required=[443], movable=[80], unused=[9010, 40000])
 
     assert readiness.listens_elsewhere(ports, listening) is has_moved

@@ -18,7 +18,7 @@ from tests.unit.rules.services.specs import spec
         (spec(placement={}, endpoint_spec={}), Change.NONE),
     ],
 )
-def test_a_change_has_the_first_class_that_applies(after, expected):
+def test_a_spec_change_is_classified_by_the_first_matching_class(after, expected):
     assert classify(spec(), after) is classify(after, spec()) is expected
 
 
@@ -69,7 +69,7 @@ def test_ports_that_the_release_has_changed_are_not_carried_over():
     assert carry_over(spec(port=(8080, 3000)), spec(port=(9090, 3000)), earlier) == earlier
 
 
-def test_the_correction_of_a_release_s_constraint_is_not_carried_over():
+def test_a_fix_of_a_releases_constraint_is_not_carried_over():
     earlier, before, after = (spec(placement={"constraints": [f"node.hostname==w{n}"]}) for n in range(3))
 
     assert carry_over(before, after, earlier) == earlier

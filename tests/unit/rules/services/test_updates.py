@@ -136,7 +136,7 @@ def test_an_update_that_no_change_has_caused_never_returns_to_the_release_that_w
 @pytest.mark.parametrize("origin", [deepcopy, from_older_leader])
 @pytest.mark.parametrize("events", [[], [FAILED], [Held("held")]])
 @pytest.mark.parametrize("change", [{"replicas": 5}, {"labels": {"a": "b"}}, {"placement": HERE}])
-def test_a_change_that_is_no_release_keeps_the_update_status_and_reaches_the_good_revision(
+def test_a_non_release_change_keeps_the_update_status_and_is_applied_to_the_good_revision(
     origin, events, change
 ):
     before = origin(after(updating(), *events))
@@ -150,7 +150,7 @@ def test_a_change_that_is_no_release_keeps_the_update_status_and_reaches_the_goo
     assert updates.stays_paused(before, spec(**change)) is (FAILED in events)
 
 
-def test_a_change_that_is_no_release_clears_the_status_of_a_finished_update():
+def test_a_non_release_change_clears_the_status_of_a_finished_update():
     done = after(updating(), Completed(is_verified=True))
 
     service = after(done, spec(replicas=5))
@@ -170,14 +170,14 @@ def test_an_update_without_changes_resumes_with_a_first_batch(submitted):
 
 
 @pytest.mark.parametrize("failure", [TaskFailed("", has_no_node=True), TaskFailed("", is_rejected=True)])
-def test_placement_resumes_an_update_whose_task_never_started(failure):
+def test_a_placement_change_resumes_an_update_whose_task_never_started(failure):
     paused = after(updating(), failure)
 
     assert not updates.stays_paused(paused, spec(placement=HERE))
     assert updates.stays_paused(paused, spec(replicas=4))
 
 
-def test_placement_that_moves_tasks_is_an_update_without_a_first_batch():
+def test_a_placement_change_that_moves_tasks_is_an_update_without_a_first_batch():
     changed = after(created(), spec("app:1", placement=HERE))
     moving = after(changed, Started())
 
@@ -188,7 +188,7 @@ def test_placement_that_moves_tasks_is_an_update_without_a_first_batch():
     assert updates.stays_paused(after(moving, FAILED), spec("app:1", placement=HERE, replicas=4))
 
 
-def test_placement_is_rolled_back_only_if_a_task_finds_no_node():
+def test_a_placement_change_is_rolled_back_only_if_a_task_finds_no_node():
     good = spec("app:1", placement=HERE)
     service = after(pb.Service(spec=good), spec(placement=HERE), Started(), spec(placement=THERE))
 
@@ -232,7 +232,7 @@ def test_an_automatic_rollback_records_the_failure_until_the_next_deployment(sto
     )
 
 
-def test_an_impossible_rollback_pauses():
+def test_an_impossible_rollback_pauses_the_update():
     service = after(updating(), TaskFailed("crashed", rollback=Rollback(V1, "its network is gone")))
 
     message = "crashed. It cannot be rolled back: its network is gone"
@@ -255,7 +255,7 @@ def test_a_failed_step_is_run_again_and_a_first_deployment_stays_the_good_one():
     assert is_verified(passed) and not passed.HasField("update_status")
 
 
-def test_a_revision_that_a_user_rolls_back_to_has_to_prove_itself():
+def test_a_revision_that_a_user_rolls_back_to_must_be_verified_again():
     done = after(updating(), Completed(is_verified=True))
 
     service = after(done, RollbackRequested(V1), now=LATER)
@@ -279,7 +279,7 @@ def test_a_job_has_no_update_status_and_no_earlier_good_revision():
 
 
 @pytest.mark.parametrize(("event", "started_at"), [(Held("held"), NOW), (FAILED, LATER)])
-def test_a_promotion_opens_the_gate_and_forgets_known_failures(event, started_at):
+def test_a_promotion_opens_the_gate_and_clears_known_failures(event, started_at):
     service = after(at_canaries(after(updating(), event)), Promoted(), now=LATER)
 
     assert service.update_status == running_status(started_at)
@@ -356,7 +356,7 @@ OUTCOMES = {
 
 
 @pytest.mark.parametrize(("change", "outcomes"), OUTCOMES.values(), ids=OUTCOMES)
-def test_a_submitted_spec_clears_keeps_or_resumes_each_state_as_the_manual_says(change, outcomes):
+def test_a_submitted_spec_clears_keeps_or_resumes_each_update_state_as_documented(change, outcomes):
     def outcome(before):
         submitted = spec(**{"image": before.spec.task_template.container_spec.image, **change})
         service = after(before, submitted, now=LATER)
@@ -418,7 +418,7 @@ def test_a_rollback_to_the_last_good_revision_has_no_first_batch():
 
 
 @pytest.mark.parametrize("state", [state for state in IN_STATE if state not in ("held", "paused")])
-def test_a_promotion_changes_no_status_but_that_of_a_held_or_paused_update(state):
+def test_a_promotion_changes_only_the_status_of_a_held_or_paused_update(state):
     before = at_canaries(IN_STATE[state]())
     before.update_status.message = "at some step"
 
@@ -426,7 +426,7 @@ def test_a_promotion_changes_no_status_but_that_of_a_held_or_paused_update(state
 
 
 @pytest.mark.parametrize("state", ["updating", "paused", "rollback_started", "rollback_paused"])
-def test_other_canaries_change_no_status_but_that_of_a_held_update(state):
+def test_changing_the_canaries_changes_only_the_status_of_a_held_update(state):
     before = IN_STATE[state]()
     before.update_status.message = "at some step"
 

@@ -34,7 +34,7 @@ def of_runc(program):
         "curl -u ann:zq " + "-H Accept:text/plain " * 30 + "--pass zq",
     ],
 )
-def test_a_command_that_cannot_start_is_not_quoted(program, field, quote):
+def test_the_error_for_a_command_that_cannot_start_does_not_quote_the_command(program, field, quote):
     given = {"test": ["CMD", program]} if field == "healthcheck" else [program]
 
     error = redacted(quote(of_runc(program)), **{field: given})
@@ -49,18 +49,18 @@ def test_an_argument_in_base64_is_masked_whole(padding):
     assert redacted(f"refused: {password}", args=["app", "--token", password]) == "refused: ********"
 
 
-def test_the_name_of_the_program_and_the_cause_stay():
+def test_redaction_keeps_the_program_name_and_the_cause():
     command = "redis-server --requirepass hunter2"
 
     assert redacted(f'"{command}": {NOT_FOUND}', command=[command]) == f'"redis-server ********": {NOT_FOUND}'
 
 
 @pytest.mark.parametrize("program", ["redis-serverr", "/usr/local/bin/start.sh", "--appendonly"])
-def test_a_program_without_arguments_is_named(program):
+def test_a_program_without_arguments_is_not_redacted(program):
     assert redacted(of_runc(program), args=[program, "yes"]) == of_runc(program)
 
 
-def test_an_error_that_was_cut_within_the_command_shows_no_part_of_it():
+def test_an_error_truncated_within_the_command_shows_no_part_of_the_command():
     command = "redis-server --requirepass hunter2 --save 60"
 
     assert redacted(f'exec: "{command[:-12]}', command=[command]) == 'exec: "redis-server ********'

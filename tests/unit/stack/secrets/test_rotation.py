@@ -36,7 +36,7 @@ def crash_with(monkeypatch, swarm: RecordingSwarm, *words: str) -> None:
     monkeypatch.setattr("tests.unit.stack.swarm.SETTLE_SECONDS", 180)
 
 
-def test_new_data_of_a_secret_alone_runs_no_steps_and_that_of_a_config_does() -> None:
+def test_new_secret_data_alone_runs_no_pre_start_steps_but_new_config_data_does() -> None:
     with RecordingSwarm() as swarm:
         swarm.deploy_in_order(shop(1))
         swarm.new_tasks()
@@ -48,7 +48,7 @@ def test_new_data_of_a_secret_alone_runs_no_steps_and_that_of_a_config_does() ->
         assert ("web.pre_start", "done:1 site2 pw2") in swarm.new_tasks()
 
 
-def test_a_new_secret_does_not_get_a_revision_past_its_failed_step() -> None:
+def test_a_new_secret_does_not_let_a_revision_bypass_its_failed_step() -> None:
     with RecordingSwarm() as swarm:
         swarm.deploy_in_order(shop(1))
         swarm.deploy_in_order(shop(2, STEP="crash:1"))
@@ -101,7 +101,7 @@ def test_ending_a_canary_hold_after_rotations_gives_all_tasks_the_newest_secret(
     ("kind", "name", "good", "stable"),
     [("secret", "shop_pw", "pw2", "app:1 site1 pw2"), ("config", "shop_site", "site3", "app:1 site1 pw1")],
 )
-def test_bad_data_pauses_and_neither_drops_the_canary_nor_reaches_the_others(
+def test_bad_secret_data_pauses_the_update_keeps_the_canary_and_reaches_no_other_task(
     held, monkeypatch, kind: str, name: str, good: str, stable: str
 ) -> None:
     crash_with(monkeypatch, held, "bad")
