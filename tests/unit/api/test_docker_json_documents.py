@@ -63,7 +63,7 @@ def test_json_keys_are_parsed_case_insensitively(name: str) -> None:
     assert message == docker_json.from_docker(KIND_OF[name], document)
 
 
-def test_every_document_is_covered() -> None:
+def test_every_sample_document_is_mapped_to_a_message_type() -> None:
     assert {path.stem for path in DOCUMENTS.glob("*.json")} == set(KIND_OF)
 
 

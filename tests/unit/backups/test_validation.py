@@ -130,7 +130,7 @@ def test_unusable_swarm_backup_settings_are_refused(settings, reason):
         )
 
 
-def test_a_password_that_looks_like_a_comment_may_stay_as_the_repository_has_it():
+def test_an_existing_repository_password_that_looks_like_a_comment_is_still_accepted():
     view = make_store(*a_swarm_with_backups(COMMENTED)).view
 
     check_config(

@@ -144,7 +144,7 @@ def test_a_thousand_lost_nodes_are_all_posted_in_bounded_parts() -> None:
     assert len(posts_of(lambda now: lost, 20)[0]) == 1000
 
 
-def test_the_notification_text_fits_every_chat_services_limit_and_mentions_nobody() -> None:
+def test_the_notification_text_fits_the_chat_services_limits_and_mentions_nobody() -> None:
     news = [pb.NotifiedProblem(title=f"<!channel> {n}", reason="😀" * 400) for n in range(10)]
 
     body = webhook.payload("swarm", "manager1", news)

@@ -277,7 +277,7 @@ async def test_a_locked_manager_that_leaves_warns_if_it_is_still_a_raft_voter(tm
     await node.stop()
 
 
-async def test_a_manager_that_the_others_refuse_gives_up_its_vote_and_is_in_no_swarm(
+async def test_a_manager_whose_raft_join_fails_ends_up_in_no_swarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def join_as_manager() -> None:

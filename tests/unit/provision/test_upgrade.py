@@ -145,7 +145,7 @@ def test_the_playbook_resumes_an_interrupted_node_that_already_has_the_release(h
 
 
 @pytest.mark.integration
-def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
+def test_the_playbooks_program_imports_only_modules_that_every_release_has(tmp_path):
     pack = [sys.executable, ROOT / "ansible/roles/swarmlet/files/pack_steps.py"]
     program = subprocess.check_output(pack, env={**os.environ, "TMPDIR": str(tmp_path)}, text=True)
     script = (
@@ -170,7 +170,7 @@ def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
     ],
     ids=["colleague", "a host with another user", "whoever added it", "joined by hand"],
 )
-def test_a_node_is_reached_with_the_same_ssh_settings_as_the_manager(
+def test_a_nodes_ssh_login_is_derived_from_the_users_login_to_the_manager(
     cluster, hosts, monkeypatch, own, label, logins
 ):
     monkeypatch.setattr(Client, "remote", Destination(own))

@@ -331,7 +331,7 @@ CONFIRMATION = {"term": 704, "generation": 1, "append_reply": {"success": True}}
         (CONFIRMATION | {"append_reply": None, "vote_reply": {"granted": True}}, False),
     ],
 )
-def test_an_idle_leader_needs_a_round_for_all_but_a_confirmation_of_its_term(fields, needs_no_round):
+def test_an_idle_leader_skips_a_round_only_for_a_confirmation_of_its_own_term(fields, needs_no_round):
     assert DrivenCore(generation=1).lead().is_response_only(pb.RaftMessage(**fields)) == needs_no_round
 
 

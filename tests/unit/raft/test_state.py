@@ -293,7 +293,7 @@ def test_a_leader_that_steps_down_keeps_its_vote():
         assert (n2.node.is_leader, n2.core.term, n2.core.voted_for) == (False, 2, "n2")
 
 
-def test_a_manager_that_is_elected_again_within_a_heartbeat_serves_at_once():
+def test_a_manager_re_elected_within_a_heartbeat_is_leader_immediately():
     with leading() as n2:
         n2.hear_leader("n1", term=3)
 

@@ -25,7 +25,9 @@ def a_certificate(name, source, host, created, ends):
         (WILDCARD, SHOP, 3, "signed"),
     ],
 )
-def test_a_signed_certificate_outlasts_only_an_earlier_one(added_for, signed_for, signed_at, expected):
+def test_a_swarm_signed_certificate_is_preferred_only_to_one_added_before_it(
+    added_for, signed_for, signed_at, expected
+):
     added = a_certificate("added", pb.CERTIFICATE_SOURCE_USER, added_for, created=2, ends=100)
     signed = a_certificate("signed", pb.CERTIFICATE_SOURCE_SWARM, signed_for, created=signed_at, ends=200)
     view = make_store().view

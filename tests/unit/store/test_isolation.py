@@ -105,7 +105,7 @@ async def test_a_transaction_is_retried_after_a_proposed_write_to_data_that_it_r
 
 
 @pytest.mark.parametrize("first", [start, start_batch])
-async def test_the_loser_gets_the_error_of_a_later_transaction(first):
+async def test_the_loser_of_a_write_race_gets_the_same_error_as_if_it_had_run_afterwards(first):
     store, proposer = held_store()
     winner, loser = first(store, only_config("a")), start(store, only_config("b"))
 

@@ -35,7 +35,9 @@ async def after_report(names, level=VOLUME_DIFFERENCES_LEVEL):
         (CHANGED[::-1], VOLUME_DIFFERENCES_LEVEL, False),
     ],
 )
-async def test_an_entry_is_short_if_all_managers_can_restore_its_lists(names, level, is_short):
+async def test_a_volume_inventory_entry_is_compact_if_all_managers_can_restore_its_lists(
+    names, level, is_short
+):
     store, entry = await after_report(names, level)
 
     inventory = store.view.nodes.get("a").description.volumes

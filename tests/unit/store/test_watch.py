@@ -55,7 +55,7 @@ async def test_changes_carry_the_old_and_the_new_object() -> None:
     assert deleted.current is new
 
 
-async def test_there_is_no_change_without_an_object() -> None:
+async def test_an_object_change_without_an_old_or_a_new_object_raises_value_error() -> None:
     with pytest.raises(ValueError, match="without an object"):
         ObjectChange(pb.CHANGE_KIND_DELETE, 1, None, None)
 

@@ -96,7 +96,7 @@ def test_a_published_port_is_found_at_once():
     assert discovery.listening == {80, 9000}
 
 
-def test_polling_stops_after_twenty_port_changes_and_unchanged_polls_do_not_count():
+def test_polling_stops_after_twenty_port_changes_and_idle_polls_do_not_count():
     sockets = Sockets()
     discovery = discovering(sockets)
 

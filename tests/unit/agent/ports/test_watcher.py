@@ -302,7 +302,7 @@ async def test_the_overdue_timer_restarts_after_the_task_was_ready(server):
 
 
 @in_exact_time
-async def test_a_movable_port_is_abandoned_at_once_for_a_new_one_until_a_caller_needs_it(server):
+async def test_a_movable_port_is_abandoned_once_a_new_port_opens_unless_it_becomes_required(server):
     task = a_server_task(required=[443], movable=[80])
     async with watching(task) as watcher:
         server.ports.add(8080)
@@ -316,7 +316,7 @@ async def test_a_movable_port_is_abandoned_at_once_for_a_new_one_until_a_caller_
 
 
 @in_exact_time
-async def test_a_movable_port_is_awaited_for_as_long_as_the_task_has_no_new_one(server):
+async def test_a_movable_port_is_awaited_until_the_task_opens_a_new_port(server):
     server.ports.update([443, 9010])
 
     async with watching(a_server_task(required=[443], movable=[80], unused=[9010])) as watcher:
@@ -325,7 +325,9 @@ async def test_a_movable_port_is_awaited_for_as_long_as_the_task_has_no_new_one(
 
 @pytest.mark.parametrize(("port", "is_overdue"), [(3000, True), (9010, False)])
 @in_exact_time
-async def test_a_called_port_is_overdue_after_a_minute_if_the_task_has_a_new_one(server, port, is_overdue):
+async def test_a_called_port_is_overdue_after_a_minute_if_the_task_opened_a_new_port(
+    server, port, is_overdue
+):
     server.ports.add(port)
     task = a_server_task(required=[80], unused=[9010], callers=[{"name": "front", "port": 80}])
 

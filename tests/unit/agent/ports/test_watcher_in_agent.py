@@ -235,7 +235,9 @@ def test_a_busy_server_whose_queue_moves_stays_ready(server, tmp_path, request_s
 
 
 @pytest.mark.parametrize(("ports", "abandoned"), [([8080], [80]), ([], []), ([9010, 41000], [])])
-def test_an_unpublished_port_is_abandoned_only_for_a_new_one(server, tmp_path, ports, abandoned):
+def test_an_unpublished_port_is_abandoned_only_if_the_task_opens_a_new_port(
+    server, tmp_path, ports, abandoned
+):
     async def main():
         server.ports.update(ports)
         async with watched(expecting(movable=[80], unused=[9010, 40000]), tmp_path) as after:

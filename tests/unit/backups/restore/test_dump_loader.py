@@ -120,7 +120,7 @@ async def test_a_complete_dump_reaches_the_database_client_exactly_as_it_was_wri
 
 
 @pytest.mark.parametrize("dump", [ARCHIVE, gzip.compress(pg_dump()), b"\xef\xbb\xbfname,age\r\nann,7\r\n"])
-async def test_any_other_dump_is_passed_on_unchanged(dump):
+async def test_a_dump_in_any_other_format_is_passed_on_unchanged(dump):
     assert (await load(dump))[0] == dump
 
 

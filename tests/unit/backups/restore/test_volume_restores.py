@@ -137,7 +137,7 @@ async def test_a_restore_replaces_the_volume_and_keeps_the_old_data_under_anothe
     assert (mount.target, mount.volume_options.labels) == ("/volumes/uploads", {"of": "shop"})
 
 
-async def test_a_restore_on_another_node_leaves_the_old_data_under_its_name():
+async def test_a_restore_on_another_node_leaves_the_original_nodes_volume_under_its_name():
     swarm = Swarm(a_site(), a_claim("uploads"))
     swarm.disks["b"]["uploads"] = "outdated"
 

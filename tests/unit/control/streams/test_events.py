@@ -158,7 +158,7 @@ async def test_events_contain_no_secret_data() -> None:
     assert "hidden" not in str(fixture.control.event_log._changes)
 
 
-async def test_a_secret_that_is_kept_for_a_task_has_one_removal_and_no_new_user() -> None:
+async def test_a_removed_secret_kept_for_a_task_emits_one_event_and_cannot_be_newly_referenced() -> None:
     secret, web, other = a_secret("key"), a_service("web"), a_spec("other")
     task = a_task(web)
     for template in (task.spec, other.task_template):

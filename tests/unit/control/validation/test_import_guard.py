@@ -110,7 +110,7 @@ async def test_the_guard_outlasts_the_removal_of_its_service_and_passes_to_the_n
 
 
 @pytest.mark.parametrize("value", ["", "true", "keep this==@"])
-def test_a_user_supplied_hold_can_be_removed_regardless_of_its_value(value):
+def test_a_user_set_import_guard_label_can_be_removed_regardless_of_its_value(value):
     held = from_file(ON_A)
     held.labels[IMPORT_GUARD_LABEL] = value
 

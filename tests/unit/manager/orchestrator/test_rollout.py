@@ -289,7 +289,7 @@ def test_a_new_leader_counts_failures_that_the_old_leader_had_not_seen() -> None
         ({"monitor_ns": 6 * SECOND}, pb.TASK_STATE_FAILED, pb.UPDATE_STATE_COMPLETED),
     ],
 )
-def test_after_the_monitor_period_only_a_crash_is_a_failure_and_only_with_default_settings(
+def test_after_the_monitor_period_only_a_crash_is_a_failure_and_only_by_default(
     config, end, expected
 ) -> None:
     with settled(a_web(3, parallelism=1, delay_ns=30 * SECOND, **config)) as cluster:

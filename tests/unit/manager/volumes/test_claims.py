@@ -433,7 +433,7 @@ def test_claim_for_a_host_that_is_still_to_join_keeps_an_unpinned_task_waiting(c
     assert places(cluster) == ["d"]
 
 
-def test_a_full_list_of_volume_uses_drops_only_the_oldest_entry_of_a_removed_service(cluster, monkeypatch):
+def test_a_full_list_of_volume_uses_evicts_only_the_oldest_use_by_a_removed_service(cluster, monkeypatch):
     def users():
         return [use.service for claim in cluster.view.volume_claims for use in claim.uses]
 

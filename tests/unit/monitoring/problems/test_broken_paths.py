@@ -77,7 +77,7 @@ def test_broken_paths_of_a_down_node_are_not_a_separate_problem():
 
 
 @pytest.mark.parametrize("reports", [["bc"], ["ac", "bc"], ["ac", "bc", "ace"], ["bce"]])
-def test_a_node_that_has_not_reported_the_other_direction_may_be_down(reports):
+def test_a_node_that_has_not_reported_the_reverse_path_is_listed_as_possibly_down(reports):
     (found,) = listed(*reports)
 
     assert found.title == "Node c does not answer, and may be down"

@@ -62,7 +62,7 @@ def test_oom_kills_in_a_task_that_an_update_has_not_replaced_yet_are_listed():
     assert titles(listed(shop, running)) == {"shop has run out of memory": []}
 
 
-def test_a_removed_node_is_not_named_by_its_id():
+def test_an_oom_kill_on_a_removed_node_is_reported_without_the_nodes_id():
     shop, killed, running = restarted()
     killed.node_id = "gone"
 

@@ -612,7 +612,7 @@ def not_listening(service):
     return task
 
 
-def test_a_warning_does_not_hide_that_nothing_listens():
+def test_a_missing_replica_warning_does_not_hide_that_the_published_port_is_closed():
     service = published(replicas=2)
     waiting = task_of(service, "pending", slot=2, node="", ago=400, error="no suitable node")
 

@@ -114,7 +114,7 @@ def test_a_missing_or_invalid_certificate_file_keeps_the_daemon_from_starting(
             dashboard_setup.make_dashboard(replace(config, dashboard_cert=tmp_path / name), Owner())
 
 
-def test_a_name_that_no_browser_sends_is_refused(config: DaemonConfig) -> None:
+def test_a_dashboard_name_that_is_not_in_punycode_is_refused(config: DaemonConfig) -> None:
     with pytest.raises(InvalidArgument, match="as browsers send it: xn--bcher-kva"):
         dashboard_setup.make_dashboard(replace(config, dashboard_names=("bücher.example",)), Owner())
 

@@ -197,7 +197,7 @@ async def test_a_node_follows_the_address_of_the_interface_that_a_command_named(
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
 @pytest.mark.parametrize("nonlocal_bind", [True, False])
 @pytest.mark.parametrize(("flag", "chosen_beside"), [("10.0.0.1", None), ("", "")])
-def test_an_address_that_was_only_bindable_is_not_missed(nonlocal_bind, flag, chosen_beside):
+def test_an_address_bound_through_nonlocal_bind_is_not_reported_as_lost(nonlocal_bind, flag, chosen_beside):
     """With ip_nonlocal_bind, release 0.10 has recorded a router's address as the host's own."""
     saved = replace(BEFORE, was_local=True, chosen_beside=chosen_beside)
 

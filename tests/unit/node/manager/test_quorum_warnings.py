@@ -28,7 +28,7 @@ def test_a_manager_needed_for_the_quorum_is_advised_to_demote_the_lost_manager()
     assert '"swarmlet node demote c"' in said and "force-new-cluster" not in said
 
 
-def test_without_a_leader_nobody_can_be_demoted():
+def test_without_a_leader_the_warning_advises_force_new_cluster_instead_of_demotion():
     said = warning("ab", "b", has_leader=False)
 
     assert "--force-new-cluster" in said and "demote b" not in said

@@ -219,7 +219,7 @@ def test_an_expired_certificate_and_a_wrong_clock_are_errors(manager_dir: Manage
         assert len(texts) == 1 and output in texts[0]
 
 
-def test_an_object_version_from_the_future_is_an_error(manager_dir: ManagerDir) -> None:
+def test_an_object_version_above_the_states_index_is_an_error(manager_dir: ManagerDir) -> None:
     task = pb.Task()
     task.CopyFrom(manager_dir.task)
     task.version.index = 1000

@@ -227,7 +227,7 @@ def test_a_release_may_move_a_port_together_with_its_callers(fields):
     assert expected(known, **fields).required == [80]
 
 
-def test_calls_that_nodes_of_the_last_release_saw_count_only_while_no_caller_is_known():
+def test_calls_reported_by_nodes_of_the_last_release_count_only_while_no_caller_is_known():
     known = learned(replica(80, 9010, called=[80, 9010]))
 
     assert expected(known, digest=EARLIER) == pb.ExpectedPorts(movable=[80, 9010])
@@ -242,7 +242,7 @@ def test_the_probe_is_skipped_if_it_was_fatal_to_this_revision_or_to_a_good_one(
     assert not expected(known, fatal_probe_digest=EARLIER).skips_probe
 
 
-def test_a_routed_port_is_left_to_the_node_which_always_awaits_it():
+def test_routed_ports_are_omitted_from_the_expected_ports_as_the_node_always_awaits_them():
     known = learned(replica(80, called=[80]))
 
     assert expected(known, routed=[80, 81]) == pb.ExpectedPorts()

@@ -437,7 +437,7 @@ def test_changing_the_canaries_changes_only_the_status_of_a_held_update(state):
 
 
 @pytest.mark.parametrize("event", [*get_args(updates.Event), Rollback])
-def test_an_event_cannot_change_between_its_plan_and_its_transaction(event):
+def test_update_events_are_immutable(event):
     sent = event(*[None] * len(event.__match_args__))
 
     with pytest.raises(FrozenInstanceError):

@@ -461,7 +461,9 @@ async def test_logs_and_call_responses_go_to_the_leader() -> None:
 
 
 @pytest.mark.parametrize("case", ["a small swarm", "a leader of an earlier release"])
-async def test_agents_are_redirected_to_the_leader_when_relaying_is_off(case: str) -> None:
+async def test_agents_are_redirected_to_the_leader_in_a_small_swarm_or_with_an_older_leader(
+    case: str,
+) -> None:
     store = make_store(NODE)
     async with leading(store, managers=()) as dispatcher:
         is_old = case != "a small swarm"
