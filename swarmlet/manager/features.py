@@ -42,7 +42,7 @@ def _due(own_level: int, cluster: pb.Cluster, view: Tables, _: datetime) -> Step
 
 
 def _level_of(value: object) -> int | None:
-    """The level of a manager, also of one that is being promoted or demoted; None for all else."""
+    """Returns the feature level of a manager, even during promotion or demotion; None for other objects."""
     if isinstance(value, pb.Node) and (
         value.spec.role == pb.NODE_ROLE_MANAGER or value.HasField("manager_status")
     ):

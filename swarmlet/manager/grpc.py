@@ -94,7 +94,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
 
 @dataclass(eq=False)
 class ForwardedCallsService(dispatcher_pb2_grpc.ForwardedCallsServicer):
-    """The leader's side of `forwarded_calls`. It forwards nothing again."""
+    """The leader's gRPC service for agents' calls that a follower forwards. Never forwards them again."""
 
     service: DispatcherService
     renew: Callable[[Peer, bytes], Awaitable[pb.RenewCertificateResponse]]
@@ -144,7 +144,7 @@ class ForwardedCallsService(dispatcher_pb2_grpc.ForwardedCallsServicer):
 
 
 def host_of(peer: str) -> str:
-    """The host of gRPC's name for a peer: "ipv4:10.0.0.1:4711", "ipv6:%5B::1%5D:4711"."""
+    """Extracts the host from a gRPC peer name such as "ipv4:10.0.0.1:4711" or "ipv6:%5B::1%5D:4711"."""
     kind, _, rest = unquote(peer).partition(":")
     if kind not in ("ipv4", "ipv6"):
         return ""

@@ -70,7 +70,7 @@ class LeaderClock:
             self._store = self._zero = self._proposed = None
 
     async def run(self) -> None:
-        """Stores the steps until cancelled. Raises what the store raises."""
+        """Stores each step of the wall clock, until cancelled. Store errors propagate."""
         assert self._store is not None
         while True:
             self._stepped.clear()

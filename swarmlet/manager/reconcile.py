@@ -205,7 +205,7 @@ class ReconcileLoop:
             self._retry_later(keys)
 
     def _edit(self, key: Key, edit: Edit, transaction: Transaction) -> None:
-        """Runs an edit; a defect in it does not hold up the others."""
+        """Applies one edit to the transaction. An exception in it does not block the other edits."""
         try:
             edit(transaction)
         except (AlreadyExists, Conflict, NotFound):
@@ -236,7 +236,7 @@ class ReconcileLoop:
         self._spent_seconds += spent_seconds
 
     def _plan_key(self, key: Key) -> Iterator[Edit | None]:
-        """The edits for one key; a defect in its plan does not hold up the others."""
+        """Plans the edits for one key. An exception in its plan does not block the other keys."""
         try:
             self._timers.pop(key, None)
             plan = self._controller.plan(self._store.view, key, self._now())

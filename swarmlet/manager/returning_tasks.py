@@ -51,7 +51,7 @@ class _Verdict(Enum):
 
 
 class ReturningTasks:
-    """Keys are service ids, and ("node", id) for the services with such tasks on a node."""
+    """Controller of tasks that may return with a Down node. Keys are service ids and ("node", id)."""
 
     name = "returning-tasks"
 
@@ -146,7 +146,7 @@ def _is_reported_anew(task: pb.Task, node: pb.Node, now: datetime, plan: Reconci
 
 
 def _may_have_run(task: pb.Task) -> bool:
-    """Whether the task's node was allowed to start it. That it has started may not be known yet."""
+    """Whether the task's node was allowed to start it, even if no start has been reported yet."""
     if not was_assigned(task):
         return False
     is_allowed = task.desired_state in (pb.TASK_STATE_RUNNING, pb.TASK_STATE_COMPLETE)
@@ -157,7 +157,7 @@ def _may_have_run(task: pb.Task) -> bool:
 def _is_superseded(
     context: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task], plan: ReconcilePlan
 ) -> bool:
-    """Whether another task has taken the place for good, whenever the node comes back."""
+    """Whether another task has permanently replaced this one, no matter when its node returns."""
     if task.HasField("job_iteration"):
         is_done = any(has_completed(other) and other.job_iteration == task.job_iteration for other in slot)
         if is_done or task.job_iteration.index not in runs_of(context.service.job_status):

@@ -44,10 +44,10 @@ async def configs_in_use(cluster: Cluster, stack: str, services: Iterable[pb.Ser
 def plan_edit(
     before: Stack, after: Stack, project: Project, state: State, in_use: Iterable[pb.Config]
 ) -> DeploymentPlan:
-    """Plans the deployment of only what an edit has changed.
+    """Plans a deployment of only the differences between the stacks `before` and `after` an edit.
 
-    `after` is the stack of `project`, for which `state` and `configs_in_use` were read. Raises SwarmletError
-    with all errors.
+    `after` is built from `project`. `state` and the configs `in_use` are the swarm's current objects for it.
+    Raises SwarmletError with all errors.
     """
     services = {}
     for key, spec in after.services.items():

@@ -22,7 +22,7 @@ PARTS_OF_ROOM = 8
 
 
 def nodes_without_block(view: Tables, network: pb.Network) -> list[str]:
-    """The nodes that should have a share of the network, and do not."""
+    """Returns the nodes that lack the address block that they should have on the network."""
     if not networks.takes_standalone_containers(network) or not networks.is_allocated(network):
         return []
     if not _unassigned_capacity(network, addresses.shared(view, network.id)):
@@ -40,7 +40,7 @@ def has_free_block(view: Tables, network: pb.Network) -> bool:
 
 @edit
 def assign_blocks(tx: Transaction, node_ids: Iterable[str], network_id: str) -> None:
-    """Gives each of the nodes its share, for as long as there are addresses."""
+    """Assigns each node its address block of the network, until the addresses run out."""
     network = tx.get(pb.Network, network_id)
     if network is None or not networks.is_allocated(network):
         return
@@ -80,7 +80,7 @@ def _pool(network: pb.Network) -> Pool:
 
 
 def _unassigned_capacity(network: pb.Network, shared: int) -> int:
-    """How many addresses may still become shares."""
+    """Returns how many more of the network's addresses may go into nodes' address blocks."""
     return max(0, _pool(network).capacity // 2 - shared)
 
 

@@ -33,7 +33,7 @@ def exhausted(network: pb.Network, family: int) -> AllocationError:
 
 
 def check_capacity(view: Tables, network: pb.Network, families: Collection[int] = BOTH) -> None:
-    """Raises AllocationError when the network has no address left for one more."""
+    """Raises AllocationError if the network has no free address left."""
     _check_capacity(network, families, _held_count(view, network.id))
 
 
@@ -120,7 +120,7 @@ def is_held(view: Tables, network_id: str, address: str) -> bool:
 
 
 def shared(view: Tables, network_id: str) -> int:
-    """How many addresses of the network are nodes' shares."""
+    """Returns how many of the network's addresses are in nodes' address blocks."""
     sizes = range(1, max(BLOCK_SIZES) + 1)
     return sum(size * view.nodes.count("share", (network_id, size)) for size in sizes)
 

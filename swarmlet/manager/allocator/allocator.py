@@ -207,7 +207,7 @@ def _plan_service(view: Tables, service_id: str, now: datetime, plan: ReconcileP
 
 
 def _placeholder_service(service_id: str) -> pb.Service | None:
-    """A service without ports and virtual IPs, for one-off tasks that have none."""
+    """Builds a placeholder service without ports and virtual IPs, for one-off tasks that have no service."""
     return pb.Service(id=service_id) if needs_no_service(service_id) else None
 
 
@@ -273,7 +273,7 @@ def _waiting_for(view: Tables, network_id: str) -> Iterator[Key]:
 
 
 def _plan_address_blocks(view: Tables, network_id: str) -> list[Edit]:
-    """Gives the nodes that have none their share of a network, or takes back those of one that is gone."""
+    """Plans address blocks for the nodes that lack one, or releases those of a removed network."""
     network = view.networks.get(network_id)
     if network is None:
         return [

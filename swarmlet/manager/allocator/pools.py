@@ -52,9 +52,9 @@ class Pool:
         return int(address) - int(self.subnet.network_address)
 
     def next_free(self, start: int, is_taken: Callable[[str], bool]) -> int | None:
-        """The first free place from `start` on, then from the beginning; None when all are taken.
+        """Returns the first free position from `start` on, wrapping around; None if all are taken.
 
-        Places are counted from `first`, so they are small also in an IPv6 subnet.
+        Positions are counted from `first`, so they are small also in an IPv6 subnet.
         """
         size = self.last - self.first + 1
         for step in range(size):

@@ -29,7 +29,7 @@ def has_ports(service: pb.Service, spec: pb.EndpointSpec) -> bool:
 
 
 def competitors(view: Tables, service: pb.Service) -> list[pb.Service]:
-    """Returns the other services on which this one's ports depend: all, if it leaves a number open."""
+    """Returns the services that may compete for this one's ports: all, if it needs a dynamic port."""
     if all(port.published_port for port in service.spec.endpoint_spec.ports):
         return port_rivals(view, service.spec, service.id)
     return [other for other in view.services if other.id != service.id]

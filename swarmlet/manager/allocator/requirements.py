@@ -109,7 +109,7 @@ def make_ready(tx: Transaction, service: pb.Service, task: pb.Task, now: datetim
 
 
 def check_networks(view: Tables, task: pb.Task) -> list[tuple[pb.Network, pb.NetworkAttachmentConfig]]:
-    """The networks that the task is to be on. Raises AllocationError if one cannot be had or has no room."""
+    """Returns the task's networks. Raises AllocationError if one is unavailable or has no free address."""
     attached_networks = _networks_of(view, task.spec.networks, task.endpoint.spec)
     for network, _ in attached_networks:
         if networks.has_cluster_addresses(network):

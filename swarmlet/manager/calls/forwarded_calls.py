@@ -68,7 +68,7 @@ class CallsToLeader:
 def forwarded_node(context: grpc.aio.ServicerContext[Any, Any], is_removed: Callable[[Peer], bool]) -> Peer:
     """Returns the node whose call a manager forwards. Raises InvalidArgument or PermissionDenied.
 
-    Only for a service that admits nobody but managers: it is what the caller says.
+    The node id is not verified, so use this only in a gRPC service that admits only managers.
     """
     node_id = dict(context.invocation_metadata() or ()).get(NODE_METADATA)
     if not isinstance(node_id, str):

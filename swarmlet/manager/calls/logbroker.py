@@ -193,7 +193,7 @@ class _Reader:
         """Whether `next` has yet to return `_END_OF_HISTORY`."""
 
     def add(self, tasks: Iterable[pb.Task], options: pb.LogOptions) -> None:
-        """Subscribes to what is new among the tasks, one subscription per node."""
+        """Subscribes to the logs of the tasks that are not covered yet, with one subscription per node."""
         stored = self._broker.store.view.tasks
         if len(self._known) > 2 * len(stored):
             self._known = set(filter(stored.get, self._known))
@@ -214,7 +214,7 @@ class _Reader:
             self._history_timer = asyncio.get_running_loop().call_later(HISTORY_SECONDS, self._end_history)
 
     async def next(self) -> pb.ServiceLogsResponse | None:
-        """The next lines or warnings; None when there will be no more."""
+        """Returns the next log lines or warnings; None at the end of the logs."""
         while True:
             if self._warnings:
                 warnings, self._warnings = list(self._warnings), {}
@@ -332,7 +332,7 @@ class _Reader:
             self._queue.put_nowait(_END_OF_HISTORY)
 
     async def _until_lost(self, part: _NodeSubscription) -> None:
-        """Returns when the node's session has ended, or only the connection on which it sends the lines."""
+        """Waits until the node's session, or the connection that carries its log lines, has ended."""
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as part.timeout:
                 await self._broker.sessions.disconnected(part.node_id)

@@ -139,7 +139,7 @@ class Dispatcher:
         return len(self.store.view.nodes) >= transport_switch.LARGE_NODES_MIN
 
     async def begun(self) -> None:
-        """Returns when sessions can begin here, which is while this manager leads."""
+        """Waits until this manager is the leader and accepts sessions."""
         await self._leads.wait()
 
     async def _watch(self) -> None:
@@ -364,7 +364,7 @@ class Dispatcher:
         return heartbeat_period_seconds(self.store.view.cluster(), len(self.store.view.nodes))
 
     def _trust(self) -> tuple[bytes, bytes]:
-        """The roots that nodes are to trust, and the key that should have signed their certificates."""
+        """Returns the root certificates for nodes to trust, and the key that should have signed theirs."""
         cluster = self.store.view.cluster()
         if cluster is None or not cluster.root_ca.certificate_pem:
             return b"", b""
@@ -521,7 +521,7 @@ class Dispatcher:
         self.heartbeat_delay_seconds.observe(session.note_heartbeat())
 
     def expect_back(self, session: Session) -> None:
-        """Gives the node the full grace period to reconnect: it was not the node that ended its session."""
+        """Gives the node a full grace period to reconnect, after a disconnection that it did not cause."""
         self._liveness.record_heartbeat(session.node_id, session.period_seconds)
 
     def _receive(self, session: Session, message: pb.AgentMessage) -> None:

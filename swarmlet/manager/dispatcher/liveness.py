@@ -190,7 +190,7 @@ class Liveness:
                 await self._store.update(functools.partial(_make_ready, node_id, as_ready))
 
     def _is_change(self, node_id: str, as_ready: Callable[[pb.Node], pb.Node]) -> bool:
-        """Whether `as_ready` would change the stored node, or the node is missing."""
+        """Whether the node is missing from the store, or marking it READY with `as_ready` would change it."""
         node = self._store.view.nodes.get(node_id)
         return node is None or as_ready(node) != node
 
@@ -250,7 +250,7 @@ class Liveness:
                 await self._expire(at)
 
     def _deadline(self, node_id: str) -> float:
-        """Returns when the node is Down unless it gives a sign of life; never, if it is not watched."""
+        """Returns when the node becomes Down without a further heartbeat; never, if it is not watched."""
         contact, node = self._contacts.get(node_id), self._store.view.nodes.get(node_id)
         if contact is None:
             return math.inf

@@ -62,7 +62,7 @@ class NodeClocks:
             self._zeros.clear()
 
     def _changes(self) -> list[tuple[str, int]]:
-        """Returns the nodes whose stored offset is out of date, each with the present one."""
+        """Returns the nodes whose stored clock offset is outdated, each with its current offset."""
         own_zero = self._now().timestamp() - asyncio.get_running_loop().time()
         changes = []
         for node_id, zero in list(self._zeros.items()):

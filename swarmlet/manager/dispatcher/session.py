@@ -65,7 +65,7 @@ class Source(SurroundingsSource, Protocol):
 
 
 class Registry(Protocol):
-    """Implemented by `session_registry.Sessions`."""
+    """What a session needs from the registry of all sessions, `session_registry.Sessions`."""
 
     def schedule_send(self, session: Session) -> None:
         """Schedules sending the session's pending messages in a moment, batched with other sessions."""
@@ -521,7 +521,7 @@ def _with_user(users_of: dict[str, set[str]], task_id: str, object_ids: Iterable
 
 
 def _without_user(users_of: dict[str, set[str]], task_id: str) -> list[str]:
-    """Takes a task off every list of users; returns what no task uses any more."""
+    """Removes the task from the users of each secret or config; returns the ids that are now unused."""
     for users in users_of.values():
         users.discard(task_id)
     unused = [object_id for object_id, users in users_of.items() if not users]

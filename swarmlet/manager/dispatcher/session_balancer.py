@@ -44,7 +44,7 @@ async def balance_sessions(sessions: Callable[[], Sessions], rng: random.Random)
 def moves(
     sessions: Sessions, rng: random.Random, *, staying: Container[str] = ()
 ) -> list[tuple[Session, str]]:
-    """Which sessions to move to which address: few at a time, at random, and none of nodes in `staying`."""
+    """Picks a few random sessions to move, each with its new manager's address. Skips nodes in `staying`."""
     total = sum(map(len, sessions.values()))
     targets = [address for address in sessions if address]
     if len(targets) == 1:

@@ -26,7 +26,7 @@ RETURN_TIMEOUT_SECONDS = 5.0
 
 
 class Sessions:
-    """Implements `session.Registry`."""
+    """The sessions of all connected agents. Implements `session.Registry`."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

@@ -81,7 +81,7 @@ class StatusWriter:
                 self._wake.set()
 
     def clear(self) -> None:
-        """Forgets everything; the agents report it again to the next leader."""
+        """Discards the queued status reports; the agents repeat them to the next leader."""
         self._reports.clear()
         self._waiting.clear()
         self._wake.clear()

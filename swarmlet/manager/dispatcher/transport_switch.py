@@ -25,7 +25,7 @@ MOVES_MAX = 5
 
 
 class Leader(Protocol):
-    """Implemented by `dispatcher.Dispatcher`."""
+    """What the transport switch needs from the leader's `dispatcher.Dispatcher`."""
 
     transport: pb.SessionTransport.ValueType
 

@@ -86,7 +86,7 @@ class ImageReplicator:
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _replicate(self) -> bool:
-        """Begins copies of the images that are on too few nodes. Returns whether there are none."""
+        """Starts copying the images that are on too few nodes. Returns True if no image needs a copy."""
         view, time = self._store.view, asyncio.get_running_loop().time()
         self._retry_at = {copy: at for copy, at in self._retry_at.items() if at > time}
         is_settled = True

@@ -250,7 +250,7 @@ def _monitor_ns(service: pb.Service) -> int:
 
 
 def _has_failed(tasks: Sequence[pb.Task]) -> bool:
-    """Whether the slot's last task to end has ended by itself, and no other revision has followed it."""
+    """Whether the slot's last ended task ended without being stopped, and no other revision has followed."""
     ended_task = max((task for task in tasks if is_terminal(task.status.state)), key=slot_order, default=None)
     return (
         ended_task is not None

@@ -26,7 +26,7 @@ class Callers:
     name = "callers"
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
-        """Returns the id of a service whose spec has changed, or the calls of one of whose tasks."""
+        """Returns the id of a service whose spec has changed, or whose task reports different calls."""
         match change.current:
             case pb.Task() as task if change.differs(_calls_of):
                 return [task.service_id]

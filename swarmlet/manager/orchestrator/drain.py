@@ -116,7 +116,7 @@ class _Move(NamedTuple):
 
 
 class _NodeDrain:
-    """One pass over one node."""
+    """One planning pass over the tasks of a node that is being drained."""
 
     def __init__(
         self, view: Tables, node: pb.Node, plan: ReconcilePlan, now: datetime, stopping: set[str]
@@ -197,7 +197,7 @@ class _NodeDrain:
             yield
 
     def _give_turns(self, waiting: list[pb.Task], moves: list[_Move], limit: int, needed: set[str]) -> None:
-        """Lets further replicas leave, as far as the limit and the order of dependencies allow."""
+        """Lets more tasks start leaving the drained node, within `limit` and in dependency order."""
         places = limit - sum(move.old.id in self._stopping or self._is_busy(move) for move in moves)
         # A service has more dependencies than each of these has, so it sorts before them.
         for task in sorted(
@@ -235,7 +235,7 @@ class _NodeDrain:
         return not task.status.wait_reason and self._lasts(began, longest)
 
     def _is_yet_to_be_ready(self, move: _Move) -> bool:
-        """Whether the successor is on its way to being ready, for which it needs its dependencies."""
+        """Whether the moved task's successor is still starting, and so needs its dependencies."""
         if move.new is None:
             return self._is_busy(move)
         turn_at = self._clock.time_of(move.old, move.old.drain.turn_at)
@@ -275,7 +275,7 @@ class _NodeDrain:
         return deadline is not None and not self._lasts(deadline - margin - longest, longest)
 
     def _lasts(self, began: datetime, duration: timedelta) -> bool:
-        """Whether a wait still lasts. If so, requeues the plan for its end."""
+        """Whether `duration` has not yet elapsed since `began`. If so, requeues the plan for its end."""
         return not has_elapsed(began, duration, self._now, self._plan)
 
     def _mark(self, task: pb.Task, drain: pb.TaskDrain) -> None:
@@ -317,7 +317,7 @@ def _is_cancelled(view: Tables, task: pb.Task) -> bool:
 
 @edit
 def _merge(tx: Transaction, task_id: str, drain: pb.TaskDrain) -> None:
-    """Adds the fields of `drain` to the task's, if it still runs and has to leave its node."""
+    """Merges `drain` into the task's drain state, if the task still runs and has to leave its node."""
     task = tx.get(pb.Task, task_id)
     if task is not None and is_running(task) and _has_to_leave(tx.view, task):
         with tx.edit(task) as changed:
@@ -326,7 +326,7 @@ def _merge(tx: Transaction, task_id: str, drain: pb.TaskDrain) -> None:
 
 @edit
 def _cancel(tx: Transaction, task_id: str) -> None:
-    """Clears the task's marks, so that it waits for its turn in the next drain."""
+    """Clears the task's drain state, so that a later drain schedules its move anew."""
     task = tx.get(pb.Task, task_id)
     if task is not None and _is_cancelled(tx.view, task):
         with tx.edit(task) as changed:

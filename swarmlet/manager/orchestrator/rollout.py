@@ -145,7 +145,7 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
 
 
 def _has_absent_nodes(context: PlanContext, slots: list[SlotUpdate]) -> bool:
-    """Whether a global service has more nodes than canaries, if those count that take no part for now."""
+    """Whether a global service has more nodes than canaries, counting nodes now left out of the update."""
     if not context.is_global or not slots:
         return False
     spec = context.service.spec

@@ -66,7 +66,7 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
 
 
 def _overlaps(context: PlanContext, slot: SlotTasks) -> bool:
-    """Whether the slot's task keeps running while its successor starts."""
+    """Whether the slot's old task keeps running until its replacement with the rotated secret has started."""
     task = slot.outdated[0]
     return context.is_up(task) and not context.stops_first(task)
 

@@ -93,7 +93,7 @@ def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
 
 
 def _waits_for_running_task(context: PlanContext, task: pb.Task) -> bool:
-    """Whether the task starts only after one that still runs, which a budget may keep until an eviction."""
+    """Whether the task waits for a running task to stop, which a budget may forbid until an eviction."""
     old = context.view.tasks.get(task.takes_place_of)
     return old is not None and is_running(old)
 

@@ -74,7 +74,7 @@ class ProposedChange:
 
     @cached_property
     def _places_in_use(self) -> set[tuple[int, str]]:
-        """The named volumes and paths that services other than orphans write to, after the change."""
+        """Returns the volumes and paths that services other than orphans write to after the change."""
         staying = (spec for spec in self.specs_after() if spec.name not in self.orphans)
         return {storage.place for spec in staying for storage in _writable_storages(spec) if storage.source}
 
@@ -84,7 +84,7 @@ def is_stopped(spec: pb.ServiceSpec) -> bool:
 
 
 def is_same_program(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
-    """Whether both run the same command in some version of the same image."""
+    """Whether two services run the same command in the same image, ignoring the image's version."""
     first = one.task_template.container_spec
     second = other.task_template.container_spec
     return _has_same_image(one, other) and first.command == second.command and first.args == second.args
@@ -98,7 +98,7 @@ def _writable_storages(spec: pb.ServiceSpec) -> list[Storage]:
 
 
 def _has_common_mount(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
-    """Whether both write to the same volume or path, or to the same place in their containers."""
+    """Whether two services write to the same volume or path, or to the same mount target."""
     pairs = product(_writable_storages(one), _writable_storages(other))
     return any(a.target == b.target or (a.source and a.place == b.place) for a, b in pairs)
 

@@ -14,10 +14,10 @@ from swarmlet.store.tables import StoredObject, Tables, slot_key
 
 
 class OutageTrial(Trial):
-    """Unlike `LossTrial` it copies the whole swarm, so it runs only on request."""
+    """Simulates a drain to find outages. Copies the whole swarm's state, so it runs only on request."""
 
     def __init__(self, view: Tables, nodes: dict[str, pb.Node], now: datetime) -> None:
-        """Reads the state. `nodes` are the changed ones, as they would be."""
+        """Reads the swarm's state. `nodes` are the affected nodes as they would be after the change."""
         super().__init__(now)
         tables = (view.clusters, view.nodes, view.networks, view.services, view.volume_claims, view.tasks)
         self._objects: list[StoredObject] = [value for table in (*tables, nodes.values()) for value in table]

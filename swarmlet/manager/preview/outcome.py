@@ -37,7 +37,7 @@ SLOTS_MAX = 500
 
 @dataclass
 class Outcome:
-    """What becomes of one service."""
+    """The result of a simulated change for one service."""
 
     former: pb.Service | None
     """Whose data it is meant to have: the service as it is, or the one whose place it takes."""
@@ -55,7 +55,7 @@ class Outcome:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has no tasks after the change, and may get some later."""
+        """Whether the service has no tasks after the change, but may get some later."""
         return self.is_removed or is_stopped(self.spec)
 
 
@@ -63,7 +63,7 @@ class LossTrial(Trial):
     """Simulates a change. `before` is the present state; `view` becomes the state after the change."""
 
     def __init__(self, change: ProposedChange, now: datetime) -> None:
-        """Reads all that it needs of the swarm's state. Stored objects never change, so that stays valid."""
+        """Captures the state that the simulation needs. Stored objects are immutable, so it stays valid."""
         super().__init__(now)
         self.change = change
         self.before = Tables()
@@ -417,6 +417,6 @@ def _room_of(task: pb.Task) -> pb.Task:
 
 
 def _takes_room(task: pb.Task) -> bool:
-    """Whether the task uses what limits the tasks of a node: reserved resources, or ports."""
+    """Whether the task reserves resources or ports on its node."""
     has_host_port = any(port.publish_mode == pb.PUBLISH_MODE_HOST for port in task.endpoint.ports)
     return has_host_port or bool(task.spec.resources.reservations.ByteSize())

@@ -18,7 +18,7 @@ from swarmlet.store.volumes import ignores_claims
 
 
 def fewer_replicas(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
-    """Says how many replicas keep running, if each has data of its own and no budget protects them."""
+    """Reports how many replicas keep running, if each has its own data and no disruption budget is set."""
     spec = outcome.spec
     former_service = outcome.former
     replicas = spec.mode.replicated.replicas

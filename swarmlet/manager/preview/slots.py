@@ -147,7 +147,7 @@ def _named(view: Tables, service: pb.Service, task: pb.Task) -> Iterator[Data]:
 
 
 def _is_still_there(view: Tables, task: pb.Task, name: str, node: pb.Node) -> bool:
-    """Whether what the task has written counts: nobody has removed it, replaced it, or given it up."""
+    """Whether the task's data in this volume or path was not removed, replaced or released since."""
     if name in folder_names(task.spec.container_spec) and is_unwritten(view, name, node.id):
         return False
     if is_serving(view, task):

@@ -38,7 +38,7 @@ log = structlog.get_logger(__name__)
 
 
 class Holder(NamedTuple):
-    """A network namespace of this node that may have connections."""
+    """A network namespace of this node that may have TCP connections to reset."""
 
     run: Callable[[Callable[[], Any]], Awaitable[Any]]
     network_ids: Collection[str]
@@ -172,7 +172,7 @@ def _find(group: ConnectionGroup) -> None:
 
 
 def _end(group: ConnectionGroup) -> None:
-    """Destroys the lost sockets, and tickles the forwarded and doubtful connections."""
+    """Destroys the sockets to lost peers, and sends TCP probes on forwarded and doubtful connections."""
     if group.lost and not destroy(group.lost):
         _warn_once_cannot_destroy_sockets()
         group.doubtful += [sock.ends for sock in group.lost]

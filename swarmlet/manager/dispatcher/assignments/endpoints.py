@@ -119,7 +119,7 @@ def _own_routes(view: Tables, task: pb.Task, routes: Sequence[pb.Route]) -> pb.T
 
 
 def takes_connections(task: pb.Task) -> bool:
-    """Whether others may hold connections to the task."""
+    """Whether clients may have open connections to the task."""
     is_somewhere = bool(task.status.endpoint_addresses) or bool(_on_overlays(task))
     return task.status.state == pb.TASK_STATE_RUNNING and is_somewhere
 
@@ -242,7 +242,7 @@ def _hostname_of(view: Tables, task: pb.Task) -> str:
 
 
 def _started_container(task: pb.Task) -> str:
-    """Returns the id of the task's container from its start on. Before, it would cost a broadcast."""
+    """Returns the task's container id once it has started. An earlier id would cost an extra broadcast."""
     return task.status.container_status.container_id if task.status.state >= pb.TASK_STATE_STARTING else ""
 
 

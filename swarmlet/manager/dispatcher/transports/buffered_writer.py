@@ -1,8 +1,8 @@
-"""Writes messages of any size to a connection, and keeps little of them in memory.
+"""Writes messages of any size to a connection, with bounded buffering.
 
-TLS keeps a buffer as large as the largest thing that was ever written at once, for each of thousands
-of connections, and what is written to an agent that does not read waits in memory. So large messages are
-written piece by piece, as the agent reads them. Unwritten parts are not copied, so sessions can share them.
+TLS keeps a buffer as large as its largest single write, for each of thousands of connections, and data for an
+agent that does not read stays in memory. So large messages are written in pieces, as the agent reads them.
+Queued parts are not copied, so sessions can share them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class MessageConnection(Connection):
 
     @property
     def is_full(self) -> bool:
-        """Whether the other side has not read yet what it was sent."""
+        """Whether earlier messages are still buffered because the peer has not read them."""
         return self._is_paused or bool(self._left)
 
     def send(self, *parts: bytes) -> None:

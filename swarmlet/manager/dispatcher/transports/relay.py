@@ -171,7 +171,7 @@ class Relay:
         return await asyncio.shield(self._linking)
 
     async def _find_leader(self) -> _Link | None:
-        """A link to the leader; None when this manager leads. Raises NotLeader when there is no leader."""
+        """Opens a link to the leader; None if this manager leads. Raises NotLeader if there is no leader."""
         try:
             async with asyncio.timeout(LEADER_SECONDS):
                 while True:
@@ -190,7 +190,7 @@ class Relay:
             self._linking = None
 
     async def _try_leader(self, leader: pb.RaftMember) -> _Link:
-        """A link to this leader, in one attempt. Raises NotLeader if that fails."""
+        """Tries once to open a link to `leader`. Raises NotLeader if that fails."""
         try:
             self._link = await self._linked(leader)
         finally:

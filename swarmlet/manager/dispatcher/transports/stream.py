@@ -39,7 +39,7 @@ class AgentStreams:
         self._newest: dict[str, _Stream] = {}
 
     def accept(self, peer: Peer, peer_address: str) -> asyncio.Protocol:
-        """The protocol of a new connection from this node."""
+        """Returns the asyncio protocol that serves a new connection from the node `peer`."""
         stream = _Stream(peer, peer_address, self)
         self._open[stream] = None
         former_stream = self._newest.get(peer.node_id)
@@ -75,7 +75,7 @@ class AgentStreams:
 
 
 class _Stream(MessageConnection):
-    """Implements `session.MessageSink`."""
+    """One agent's connection in the framed stream transport. Implements `session.MessageSink`."""
 
     def __init__(self, peer: Peer, peer_address: str, streams: AgentStreams) -> None:
         super().__init__()

@@ -227,7 +227,7 @@ class _Comparison:
         return self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
 
     def _how_to_stay(self, slot: SlotData, data: Data, successor: pb.Task) -> str:
-        """The remedy for whatever has kept the next task from the data's node."""
+        """Returns advice on how to keep the slot's next task on the node that has its data."""
         host = self._host(data)
         node = self.view.nodes.get(data.node_id) or pb.Node()
         constraint = f"the constraint node.hostname=={host} keeps it with its data"

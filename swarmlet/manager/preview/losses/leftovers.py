@@ -70,7 +70,7 @@ def forgotten_data(change: ProposedChange) -> Iterator[pb.Loss]:
 
 
 def _is_new_service(change: ProposedChange, spec: pb.ServiceSpec) -> bool:
-    """Whether it is a project's service that keeps data, and has no predecessor for `comparison`."""
+    """Whether the service is in a project, keeps data, and has no predecessor to be compared with."""
     has_predecessor = change.view.services.by_name(spec.name) is not None or spec.name in change.renamed
     keeps_data = not ignores_claims(spec.task_template.placement)
     return spec.name in change.project and keeps_data and not has_predecessor
