@@ -267,9 +267,9 @@ def _is_skipped_by_rollbacks(view: Tables, service: pb.Service) -> bool:
 
 
 def _is_one_off(view: Tables, service: pb.Service, revisions: list[pb.ServiceRevision]) -> bool:
-    """Whether the service is an unscheduled job, or a program without ports or routes that was meant to end.
+    """Whether the service runs once: an unscheduled job, or a completed program without ports or routes.
 
-    A failed test looks like a crashed server. It counts only if it has a profile, and no earlier revision.
+    A failed program may be a crashed server, so it is one-off only with a Compose profile and one revision.
     """
     spec = service.spec
     if is_job(spec.mode) or service.dependencies.must_complete:

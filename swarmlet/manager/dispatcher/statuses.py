@@ -231,7 +231,7 @@ def _unit(node_id: str, task_id: str, status: pb.TaskStatus, now: datetime) -> C
 
 
 def _is_excused(view: Tables, task: pb.Task) -> bool:
-    """Whether the task ended after its probe, or was rejected while another node is left to try."""
+    """Whether the task's failure is excused: it followed a probe, or is a rejection with nodes untried."""
     if task.status.ended_after_probe:
         return True
     service = view.services.get(task.service_id) if task.status.err else None

@@ -219,7 +219,7 @@ class ImageFollower:
             log.warning("cannot check an image", image=name, reason=tag_check.error)
 
     async def _roll_out(self, checked: pb.Service, tag_check: TagCheck) -> bool:
-        """Gives the service the digest if it should have it. Returns False if that has to wait."""
+        """Updates the service to the tag's checked digest if that is due. Returns False if it must wait."""
         service = self._store.view.services.get(checked.id)
         if service is None or followed_tag(service.spec) != followed_tag(checked.spec):
             return True

@@ -205,7 +205,7 @@ def _is_relevant(change: ObjectChange) -> bool:
 
 
 def _is_preparing(task: pb.Task) -> bool:
-    """Whether the task may yet create a container. A prepared one does so again after a prune."""
+    """Whether the task may still create a container, as even a prepared task does after a prune."""
     return bool(task.node_id) and task.status.state <= pb.TASK_STATE_STARTING and is_desired(task)
 
 

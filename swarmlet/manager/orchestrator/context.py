@@ -134,9 +134,9 @@ class PlanContext:
         return self._good_revision.is_same_release(task)
 
     def is_done(self, task: pb.Task) -> bool:
-        """Whether the task has done its work. In the update of a server, an early exit with 0 is no success.
+        """Whether the task has completed successfully. In a server's update, an early exit with 0 fails.
 
-        A service of unknown kind gets the same care while it has other replicas to lose.
+        A service of unknown kind is treated as a server while it has other replicas to lose.
         """
         service = self.service
         is_on_trial = (self.is_updating or self.is_paused) and not is_verified(service)

@@ -53,7 +53,7 @@ PREPARE_MARGIN = timedelta(seconds=15)
 
 
 class Drainer:
-    """Keys are KEY, for one pass over all drained nodes, and ("node", id) for a node that has changed."""
+    """Controller of drains. Keys are KEY (a pass over all drained nodes) and ("node", id) for one node."""
 
     name = "drainer"
 
@@ -243,7 +243,7 @@ class _NodeDrain:
         return not (_is_blocked(move.new) or is_restart) and self._lasts(turn_at, LEAVE_WAIT_MAX)
 
     def _serves_alone(self, old: pb.Task) -> bool:
-        """Whether the task is its service's last ready replica, while another is on its way back."""
+        """Whether the task is its service's last ready replica, while another is being replaced."""
         is_other_coming = False
         for task in self._view.tasks.find("service", old.service_id):
             if task.slot == old.slot or not is_desired(task):

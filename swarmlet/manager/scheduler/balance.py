@@ -30,7 +30,7 @@ class Replicas:
     """The tasks of a replicated service, as they are once its present moves have ended."""
 
     def __init__(self, view: Tables, service: pb.Service, node_ids: Mapping[int, str]) -> None:
-        """`node_ids` are those of `slot_nodes`."""
+        """Counts the service's replicas. `node_ids` maps slot numbers to nodes, as from `slot_nodes`."""
         self.service = service
         self.is_requested = service.HasField("rebalance_asked")
         self.successors = [task for task in view.tasks.find("service", service.id) if task.moves_from]
@@ -175,7 +175,7 @@ class Balance:
         return self._accounts.get(_node_of(task))
 
     def _why_not_there(self, move: Move) -> str:
-        """Says why the scheduler would refuse or avoid the target; empty if it would not."""
+        """Returns why the scheduler would refuse or avoid the move's target node; empty if it would not."""
         target = move.target
         hostname = self._view.hostname(target.id)
         if reason := why_unfit_now(target, move.replicas.model):
@@ -227,7 +227,7 @@ def is_arriving(task: pb.Task) -> bool:
 
 
 def _rejecting_last(replicas: Replicas, targets: Iterable[NodeInfo]) -> list[NodeInfo]:
-    """Returns the targets with those last that have rejected the service, and are often the emptiest."""
+    """Sorts last the target nodes that have rejected the service, since they are often the emptiest."""
     return sorted(targets, key=lambda target: target.has_rejected(replicas.service.id))
 
 

@@ -63,7 +63,7 @@ class Scheduler:
     def __init__(
         self, node_set: NodeSet | None = None, memory: MeasuredMemory | None = None, *, is_trial: bool = False
     ) -> None:
-        """A trial also places second writers, since a preview warns of the data on which they would meet."""
+        """With `is_trial`, second writers are placed too, so a preview can warn of the data they share."""
         self._is_trial = is_trial
         self._memory = MeasuredMemory() if memory is None else memory
         self._expects_reports = memory is not None
@@ -126,7 +126,7 @@ class _Pass:
     """The node ids that this pass has chosen, by service id and slot. They may not be stored yet."""
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:
-        """Whether the task is younger than `duration`; if so, it is planned again when that is over."""
+        """Whether the task is younger than `duration`. If so, requeues the plan for when it is that old."""
         return self.waits_until(ClockSteps(self.view).time_of(task, task.created_at) + duration, duration)
 
     def waits_until(self, until: datetime, duration: timedelta) -> bool:
@@ -226,7 +226,7 @@ def _left_its_node(change: ObjectChange) -> bool:
 
 
 def _gave_up_its_data(change: ObjectChange) -> bool:
-    """Whether a task with mounts is no longer meant to run, so that another service may have its data."""
+    """Whether the change stops a task with mounts, which may free its data for another service."""
     old = change.old
     new = change.new
     had_data = isinstance(old, pb.Task) and has_mounts(old) and is_desired_up(old)

@@ -83,7 +83,7 @@ class Ranking:
         return tops[0][1] if tops else None
 
     def spreads_as_well(self, account: NodeInfo, other: NodeInfo) -> bool:
-        """Whether a task on the first node is spread no worse than on the other, and is avoided no more."""
+        """Whether `account`'s node spreads the task as well as `other`'s, and is not avoided more."""
         return self._spread_rank(self._rank(account), account) <= self._spread_rank(self._rank(other), other)
 
     def count(self, account: NodeInfo) -> None:
@@ -94,9 +94,9 @@ class Ranking:
             self._turns[account.id] = max(self._turns.values()) + 1
 
     def _update_top(self, heap: _Heap) -> Iterator[None]:
-        """Ranks the first node again if it has got a task, and drops it if it is unfit, until neither is so.
+        """Re-ranks or drops the heap's top node until that node has a current rank and passes the filters.
 
-        A node's rank only gets worse, so the others can wait until they are first.
+        A node's rank only gets worse, so the other nodes are updated only when they reach the top.
         """
         while heap:
             rank, account = heap[0]

@@ -136,7 +136,7 @@ class Bindings:
             self._planned.setdefault(key.name, {})[key.replica] = node_id
 
     def taken_nodes(self, key: VolumeKey) -> set[str]:
-        """The nodes where the volume of this name is another replica's."""
+        """Returns the nodes on which a volume of this name belongs to another replica."""
         stored = (claim.spec for claim in self._view.volume_claims.find("name", key.name))
         nodes = {spec.replica: spec.node_id for spec in stored if not spec.released}
         nodes.update(self._planned.get(key.name, {}))

@@ -28,7 +28,7 @@ class Wait:
 
 
 class WriterWaits:
-    """Made for one pass of the scheduler. Only that assigns tasks, so what it caches misses no writer."""
+    """Finds competing writers in one scheduler pass. Caching is safe: only the scheduler assigns tasks."""
 
     def __init__(self, view: Tables) -> None:
         self._view = view
@@ -64,7 +64,7 @@ class WriterWaits:
         return self._view.nodes.get(other_node_id) is not None and node_id in ("", other_node_id)
 
     def _may_come(self, task: pb.Task, node_id: str) -> bool:
-        """Whether the task, or the one that restarts it, has yet to be assigned, and may get the node."""
+        """Whether the task or its replacement is still unassigned, and may be placed on the node."""
         if (
             task.one_off
             or self._place_of(task)

@@ -40,7 +40,7 @@ def _affects_key_rotation(change: ObjectChange) -> bool:
 
 
 def _facts(node: pb.Node) -> object:
-    """The facts of a node on which the time of a rotation depends."""
+    """Returns the node's fields on which the time of the next overlay key rotation depends."""
     engine = node.description.engine
     return node.status.state, engine.overlay_key, engine.worn_overlay_key
 

@@ -54,7 +54,7 @@ EVICTION_POLL = timedelta(seconds=1)
 
 
 class VolumeClaims:
-    """A key is a volume's name, or a pair that stands for several: a kind and the id of such an object."""
+    """Controller of volume claims. A key is a volume's name, or (kind, id) for an object's volumes."""
 
     name = "volume-claims"
 
@@ -120,7 +120,7 @@ class VolumeClaims:
 
 
 def _facts_for_all_volumes(node: pb.Node) -> tuple[object, ...]:
-    """Returns what concerns every volume and path of the node."""
+    """Returns the node's fields whose change affects the claims of all its volumes and paths."""
     inventory = node.description.volumes
     mounts = inventory.shared_mounts, inventory.local_mounts
     return node.status.state, node.description.hostname, inventory.is_complete, *mounts

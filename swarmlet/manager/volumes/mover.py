@@ -204,7 +204,7 @@ class _Move:
             done_task.result()
 
     def _users(self) -> list[pb.Task]:
-        """Returns the tasks that have yet to end, on any node: what they wrote from now on would be lost.
+        """Returns the volumes' unfinished tasks on all nodes, whose further writes would be lost.
 
         Raises FailedPrecondition if one is on a node that the move needs, and that node is down.
         """
@@ -256,7 +256,7 @@ class _Move:
         raise FailedPrecondition(f"node {self._store.view.hostname(self._target)} did not finish the copy")
 
     async def _report(self) -> None:
-        """Stores the progress for whoever watches. Raises FailedPrecondition as `_current` does."""
+        """Stores the move's progress for clients. Raises FailedPrecondition if a user has cancelled it."""
         while True:
             await asyncio.sleep(PROGRESS_SECONDS)
             # The copy may keep the managers' disks so busy that a write times out.
@@ -321,7 +321,7 @@ class _Move:
         await asyncio.gather(*map(self._discard, removals))
 
     async def _discard(self, removal: pb.VolumeCall) -> None:
-        """Sends the removal to the target, and ignores a failure."""
+        """Asks the target node to remove the data that it has received, and ignores a failure."""
         with suppress(SwarmletError):
             await complete_call(self._store.view, self._agents, self._target, removal)
 

@@ -94,7 +94,7 @@ class Resets:
         return [group for group in (*groups, *again) if group.lost or group.forwarded or group.doubtful]
 
     async def end(self, groups: Sequence[ConnectionGroup]) -> None:
-        """Resets or tickles the connections from `find`. Call it once the balancers have the same table."""
+        """Resets or probes the TCP connections that `find` returned. Update the load balancers first."""
         await _run_in_namespaces(_end, groups)
         if groups:
             log.info(

@@ -64,7 +64,7 @@ class Retention:
         self.changes.protected = set(filter(self._looks_like_data, self.changes.kept_unowned))
 
     def _check_volumes(self) -> None:
-        """Raises CannotSend if a volume would hide a deployed file that this checkout lacks."""
+        """Raises CannotSend if a path declared as a data volume is a deployed file that is absent here."""
         for path in sorted(self.hidden & self.deployed.keys()):
             is_file = not self.deployed[path].is_folder and not os.path.lexists(path)
             if is_file and self.sources.chosen.get(path) is Kind.DATA:

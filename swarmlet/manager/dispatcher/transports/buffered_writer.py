@@ -27,7 +27,7 @@ class MessageConnection(Connection):
         return self._is_paused or bool(self._left)
 
     def send(self, *parts: bytes) -> None:
-        """Writes one message, given in parts."""
+        """Sends the concatenated `parts` as one length-prefixed message, unless the connection is closed."""
         if not self.is_open:
             return
         length = sum(map(len, parts))

@@ -44,7 +44,7 @@ class RelayedSessions:
         self._links: dict[str, _Link] = {}
 
     def accept(self, manager: Peer) -> asyncio.Protocol:
-        """The protocol of a new connection from this manager; closes its former one."""
+        """Returns the asyncio protocol for a relaying manager's new connection, and closes its old one."""
         former_link = self._links.get(manager.node_id)
         if former_link is not None:
             former_link.abort()

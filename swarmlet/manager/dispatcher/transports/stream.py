@@ -140,7 +140,7 @@ class _Stream(MessageConnection):
             self._transport.pause_reading()
 
     async def _serve(self) -> None:
-        """Serves one session after the other, if the agent keeps the connection until this manager leads."""
+        """Serves successive sessions: an agent may keep its connection until this manager leads."""
         reason: SwarmletError = SessionEnded()
         try:
             while True:
