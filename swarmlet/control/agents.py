@@ -26,7 +26,7 @@ class TransientError(FailedPrecondition):
 
 
 class InputPipe(asyncio.Queue[pb.ExecInput]):
-    """The input of a call to an agent. It holds one message, so the sender goes at the node's pace."""
+    """The input stream of a call to an agent. Buffers one message, so a slow node slows the sender."""
 
     def __init__(self) -> None:
         super().__init__(1)

@@ -42,7 +42,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass
 class _Call:
-    """A call that changes something, while the leader carries it out."""
+    """A mutating control API call that is in progress on the leader."""
 
     operation: Operation[Any, Any]
     author: pb.Author

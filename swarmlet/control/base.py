@@ -57,7 +57,7 @@ class ControlBase(ControlInterface):
     cert_expiry_min: timedelta = CERT_EXPIRY_MIN
 
     def _operation_id(self, requested: str) -> str:
-        """The caller's operation id, or a new one if it is empty."""
+        """Returns the caller's operation id, or a new one if the caller sent none."""
         return requested or new_id(self.rng)
 
     async def _commit(self, operation_id: str, change: Callable[[Transaction], None]) -> int:

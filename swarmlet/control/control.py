@@ -58,7 +58,7 @@ class Control(
     CommandRecords,
     Watches,
 ):
-    """The service Control on one manager; the methods are those of the rpcs."""
+    """Implements the gRPC service Control on one manager, with one method for each rpc."""
 
     log_source: LogSource
     report_source: ReportSource
@@ -72,7 +72,7 @@ class Control(
         self.image_transfers = ImageTransfers(self.store, self.agents, self.now)
 
     def by(self, author: pb.Author) -> ControlInterface:
-        """The same control, with its changes and commands recorded for `author`."""
+        """Returns a wrapper of this control that records its changes and commands for `author`."""
         return AuthoredControl(self, author)
 
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:

@@ -35,7 +35,7 @@ class CallOptions:
 
 
 class Handling(Enum):
-    """How a manager serves a user's request; `ForwardingControl` has a method for each way."""
+    """How a manager serves a user's request; `ForwardingControl` has one method per kind."""
 
     READ = auto()
     """From this manager's state, once it is as new as the call; at once if the caller's options allow it."""
@@ -256,7 +256,7 @@ class ControlInterface:
     """The raft index that a read must have seen; only the leader knows it."""
 
     def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
-        """The method for an operation that this control does not define itself."""
+        """Returns the handler for an operation for which this class defines no method."""
         raise NotImplementedError(operation.rpc)
 
 

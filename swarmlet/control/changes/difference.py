@@ -44,7 +44,7 @@ class Difference:
         return f"{self.path}: {old} -> {self.text_of(self.new)}"
 
     def text_of(self, value: Any) -> str:
-        """Formats `old` or `new` for people, on one line."""
+        """Formats a setting's old or new value for display, on one line."""
         if value is None:
             return "(none)"
         if isinstance(value, int) and self.field.endswith("_ns"):

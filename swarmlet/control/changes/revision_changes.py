@@ -80,7 +80,7 @@ def is_same_revision(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
 
 
 def scale_spec_like(spec: pb.ServiceSpec, other: pb.ServiceSpec) -> None:
-    """Gives `spec` the replicas of `other`, and the default single writer that goes with that number."""
+    """Copies the replica count of `other` into `spec`, with the single-writer default for that count."""
     scale_like(spec.mode, other.mode)
     mark_writer_like(spec, other)
     if has_default_writer(spec) != has_default_writer(other):

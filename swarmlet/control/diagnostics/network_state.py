@@ -24,7 +24,7 @@ class NetworkIP(NamedTuple):
 
 @dataclass(frozen=True)
 class AddressOwner:
-    """The task, container or ingress of a node that has an address."""
+    """The owner of a network address: a task, a container, or a node's ingress endpoint."""
 
     name: str
     """The task's name, the container's, or "the ingress of NODE"."""
@@ -89,7 +89,7 @@ class NetworkState:
 
     @cached_property
     def served(self) -> Set[tuple[str, str]]:
-        """Pairs of service and network with a running task."""
+        """The (service, network) pairs for which the service has a running task on the network."""
         return {(r.service_id, address.network_id) for address, r in self.residents.items() if r.is_running}
 
     def hostname(self, node_id: str) -> str:

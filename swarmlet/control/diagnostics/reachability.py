@@ -129,7 +129,7 @@ def _paths(
 
 
 def _both_ends_ran(before: NetworkState, after: NetworkState, probe: pb.NetworkProbe) -> bool:
-    """Whether both ends ran before and after the probes."""
+    """Whether the probe's source and target were running both before and after the probes."""
     ends = (NetworkIP(probe.network_id, probe.from_address), NetworkIP(probe.network_id, probe.to_address))
     return all(
         (resident := after.residents.get(end)) is not None

@@ -277,6 +277,6 @@ def _manager_lock(cluster: pb.Cluster, role: pb.NodeRole.ValueType) -> pb.Manage
 
 
 def _node_id(csr_pem: bytes, role: pb.NodeRole.ValueType) -> str:
-    """An id that follows from the joiner's key, so that a repeated call means the same node."""
+    """Derives a node id from the joining node's key, so that a repeated request gets the same node."""
     encoded = public_key_to_der(requested_key(csr_pem))
     return id_from("node", role_name(role), hashlib.sha256(encoded).hexdigest())

@@ -118,7 +118,7 @@ def assign_hosts(nodes: Sequence[pb.Node], hostnames: Sequence[str]) -> list[pb.
 
 
 def _host(hostname: str, former_nodes: Sequence[pb.Node]) -> pb.RecoveryHost:
-    """Returns the host that replaces the `former_nodes` nodes, which are in the order of precedence."""
+    """Builds the record of the host that replaces `former_nodes`, which are in order of precedence."""
     host = pb.RecoveryHost(
         hostname=hostname, replaces={node.id: node.description.hostname for node in former_nodes}
     )

@@ -66,7 +66,7 @@ async def list_images(view: Tables) -> pb.ListImagesResponse:
 
 
 def holders_of(view: Tables, name: str, platform: str = "") -> list[pb.Node]:
-    """The nodes that have the image and are not down; with `platform`, only those of it."""
+    """Returns the nodes that have the image and are not down, limited to `platform` if given."""
     nodes = view.nodes.find("pushed_image", name)
     return [node for node in nodes if stores_images(node) and platform in ("", platform_of(node))]
 
@@ -179,7 +179,7 @@ class ImageTransfers:
     async def _inspect_candidates(
         self, request: pb.PushImageRequest, errors: dict[str, SwarmletError]
     ) -> dict[str, pb.ImageFacts]:
-        """Returns the facts of the best nodes that have room; the others get an entry in `errors`."""
+        """Returns the image facts of the best nodes with enough disk space; adds the others to `errors`."""
         name = request.spec.name
 
         async def inspect(node_id: str) -> pb.ImageFacts | None:
@@ -368,7 +368,7 @@ async def _uploaded_chunks(requests: AsyncIterator[pb.PushImageRequest]) -> Asyn
 
 
 def _failure(errors: dict[str, SwarmletError], prefix: str = "") -> FailedPrecondition:
-    """Returns one error for those of several nodes. It is transient if one of them may succeed next time."""
+    """Combines several nodes' errors into one, which is transient if any of them is."""
     text = "; ".join(sorted(map(str, errors.values()))[:_ERRORS_SHOWN]) or "its nodes went down"
     is_transient = any(isinstance(error, TransientError) for error in errors.values())
     return (TransientError if is_transient else FailedPrecondition)(prefix + text)

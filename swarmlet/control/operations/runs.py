@@ -227,7 +227,7 @@ class Runs:
             raise TransientError(f"node {hostname} of task {task.name}: {error}") from error
 
     async def remove_abandoned(self) -> None:
-        """Removes the tasks whose client is gone. A job of the leader: raises the store's errors."""
+        """Removes one-off tasks whose client has disconnected. Runs on the leader; store errors propagate."""
         tasks = self._store.view.tasks
         with self._store.watching(_is_new_run) as watcher:
             while True:
@@ -265,7 +265,7 @@ def _with_spec(view: Tables, requested: pb.ServiceSpec, checks: AdmissionChecks)
 
 
 def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
-    """The service and, if the reference names a slot, the newest task there that has had a node."""
+    """Returns the referenced service and, for a slot reference, that slot's newest assigned task."""
     try:
         return find_named(view.services, reference), None
     except NotFound:

@@ -59,7 +59,7 @@ async def has_data(view: Tables, agents: AgentCaller, node_id: str, name: str) -
 async def _noticing_absence(
     view: Tables, agents: AgentCaller, node_id: str, name: str
 ) -> AsyncGenerator[None, None]:
-    """Turns a node's refusal into NotFound if the node lacks the volume. Its refusals have no status."""
+    """Converts a node's refusal, which has no status code, to NotFound if the node lacks the volume."""
     try:
         yield
     except TransientError:

@@ -70,7 +70,7 @@ class _Occupied(FailedPrecondition):
 
 @dataclass
 class _MovePlan:
-    """What one request moves."""
+    """The volumes that one move request transfers."""
 
     source: pb.Node
     target: pb.Node
@@ -190,7 +190,7 @@ def _describe_copies(view: Tables, node: pb.Node, names: Sequence[str]) -> str:
 
 
 async def _warnings(view: Tables, agents: AgentCaller, plan: _MovePlan) -> list[str]:
-    """Returns what a user has to know before the move begins."""
+    """Returns the warnings to show before a planned volume move begins."""
     warnings = describe_move(view, plan.moves, plan.staying, plan.target)
     tasks = [task for key in plan.moves for task in following_tasks(view, key)]
     # Only a stopped service gets here without fitting. Its settings may change before it starts.
@@ -355,7 +355,7 @@ def kept_name(name: str, now: datetime) -> str:
 
 
 def is_kept_name(candidate: str, name: str) -> bool:
-    """Whether `kept_name` gives that candidate for this volume, at some time."""
+    """Whether `candidate` is a name that `kept_name` generates for the replaced data of volume `name`."""
     return re.sub(r"\d{8}-\d{6}$", "20000101-000000", candidate) == kept_name(
         name, datetime(2000, 1, 1, tzinfo=UTC)
     )

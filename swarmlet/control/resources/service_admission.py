@@ -76,7 +76,7 @@ class Scope(Flag):
 
 @dataclass(frozen=True)
 class NewData:
-    """Gives a service the newest version of a secret or config. `spec` differs in nothing else."""
+    """A request to switch a service to the newest version of a secret or config, with no other change."""
 
     spec: pb.ServiceSpec
 
@@ -338,7 +338,7 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
 
 
 def _features(spec: pb.ServiceSpec) -> Iterator[tuple[str, int]]:
-    """Yields the features of the spec that no field's mark shows, each with its feature level."""
+    """Yields the spec's features that no annotated protobuf field reveals, each with its feature level."""
     if any(
         is_ipv6_only(port) and port.publish_mode == pb.PUBLISH_MODE_INGRESS
         for port in spec.endpoint_spec.ports

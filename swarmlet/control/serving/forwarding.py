@@ -86,7 +86,7 @@ class ForwardingControl(ControlInterface):
     options: CallOptions = field(default_factory=CallOptions)
 
     def with_options(self, options: CallOptions) -> ForwardingControl:
-        """The same control with a caller's options."""
+        """Returns a copy of this control that applies the caller's options to each call."""
         return replace(self, options=options)
 
     def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
@@ -200,7 +200,7 @@ class ForwardingControl(ControlInterface):
             raise UnknownOutcome("the manager that relayed the command was lost") from error
 
     def _resolve_self(self, request: Q) -> Q:
-        """Returns the request with this node's id for "self", which the leader would take for itself."""
+        """Returns the request with "self" replaced by this node's id, since the leader would use its own."""
         for name in ("node", "node_id"):
             if getattr(request, name, None) == SELF:
                 request = copy.deepcopy(request)
@@ -230,7 +230,7 @@ class ForwardingControl(ControlInterface):
         return asyncio.get_running_loop().time() + min(DEADLINE_SECONDS, self.options.timeout_seconds)
 
     async def read_barrier(self) -> None:
-        """Returns once the state here is at least as new as the moment of the call."""
+        """Waits until this manager has applied everything that was committed before the call."""
         if self.options.may_be_stale:
             return
         deadline = self._deadline()
@@ -242,7 +242,7 @@ class ForwardingControl(ControlInterface):
             raise Unavailable(LAGS_BEHIND) from None
 
     async def _agreed_index(self, deadline: float) -> int:
-        """The leader's applied index, as of this call or later."""
+        """Returns an applied Raft index of the leader that is no older than this call."""
         change_count = 0
         while True:
             try:

@@ -33,7 +33,7 @@ class Node(Protocol):
         """The node's own role in a swarm, known without a request to others."""
 
     def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
-        """Returns the control that answers on this node now, as `Node.control` does."""
+        """Returns the control API that currently serves requests on this node."""
 
 
 async def send_request(control: ControlInterface, name: str, /, **fields: Any) -> Any:

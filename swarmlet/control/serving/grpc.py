@@ -133,7 +133,7 @@ def error_of(error: grpc.aio.AioRpcError) -> SwarmletError:
 async def forwarded_author(context: _Context) -> pb.Author | None:
     """Returns the author of a forwarded call, if it names one.
 
-    Only for servers that admit nobody but managers: it is what the caller says.
+    The author is not verified, so use this only in servers that admit only managers.
     """
     encoded = dict(context.invocation_metadata() or ()).get(AUTHOR_METADATA)
     return pb.Author.FromString(encoded) if isinstance(encoded, bytes) else None

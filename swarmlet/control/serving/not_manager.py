@@ -28,7 +28,7 @@ LOCKED = (
 
 
 class NotManagerControl(ControlInterface):
-    """Refuses every method with one of the texts above.
+    """The control API of a node that is not a manager: refuses every request.
 
     Raises Unavailable if waiting may help, FailedPrecondition if the user has to act.
     """

@@ -53,7 +53,7 @@ class QuorumLost(Unavailable):
 
 
 class CutOffFromLeader(QuorumLost):
-    """The others have a leader that this manager cannot reach. As with a lost quorum, retries do not help."""
+    """This manager cannot reach the leader that the others follow. Retries do not help."""
 
 
 class QuorumLostMeanwhile(UnknownOutcome):
@@ -73,7 +73,7 @@ def is_cut_off(consensus: Consensus) -> bool:
 
 
 def lost_seconds(consensus: Consensus) -> float:
-    """Returns for how long a majority has been unreachable; 0 if it is not, or has a leader all the same."""
+    """Returns for how long a majority has been unreachable; 0 if it is reachable or there is a leader."""
     if not consensus.members or is_cut_off(consensus):
         return 0.0  # A new manager does not know the members yet.
     lost = sorted(consensus.unreachable().values(), reverse=True)
@@ -271,7 +271,7 @@ def describe_offset(seconds: int) -> str:
 
 
 def span(seconds: float) -> str:
-    """A duration in words."""
+    """Formats a duration in words."""
     for unit, name in ((86400, "days"), (3600, "h"), (60, "min")):
         if seconds >= 2 * unit:
             return f"{seconds // unit:.0f} {name}"

@@ -32,7 +32,7 @@ _LABEL = "com.docker.swarm."
 
 
 def is_event(change: ObjectChange) -> bool:
-    """Whether users see the change: not if the cluster only updates its own records."""
+    """Whether the change causes a user-visible event. Internal bookkeeping does not."""
     new, old = change.new, change.old
     if isinstance(change.current, (pb.Cluster, pb.FollowedTag, pb.PushedImage, pb.Work)):
         return False
@@ -72,7 +72,7 @@ def _metadata_only(value: StoredObject | None) -> StoredObject | None:
 
 
 def events_of(change: ObjectChange) -> Iterator[pb.Event]:
-    """The change's events, in order; a report of a task may stand for several."""
+    """Returns the change's events in order. One task status report may cause several."""
     value = change.current
     if isinstance(value, pb.VolumeClaim):
         is_released = change.new is None or value.spec.released

@@ -15,7 +15,7 @@ from swarmlet.store.tables import Tables
 
 @dataclass(frozen=True)
 class LogSubject:
-    """The tasks whose lines are wanted. None by default."""
+    """Selects the tasks whose log lines are requested. By default it selects no task."""
 
     task_ids: Sequence[str] = ()
     """Only these tasks."""

@@ -70,7 +70,7 @@ def _gained(spec: pb.ServiceSpec, current: pb.Service, mode: pb.PublishMode.Valu
 
 
 def _accepted_earlier(service: pb.Service) -> set[_Port]:
-    """The managers' alternate port, if the service's previous spec has it: version 0.1 allowed that."""
+    """Returns the managers' alternate port if the previous spec publishes it, as version 0.1 allowed."""
     ports = _ports(service.previous_spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
     return ports & {(pb.PORT_PROTOCOL_TCP, ALTERNATE_PORT)}
 
@@ -84,7 +84,7 @@ def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
 
 
 def _check_own_ports(view: Tables, routed: set[_Port]) -> None:
-    """Refuses ports of managers and overlays: a routed port is taken from all programs of every host."""
+    """Refuses the ports that managers and overlays use: an ingress port is taken on every host."""
     protocols = {protocol for protocol, _ in routed}
     if pb.PORT_PROTOCOL_UDP in protocols:
         overlays = {vxlan_port(network) for network in view.networks if vxlan_id(network)}
