@@ -40,9 +40,9 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
 
 
 def _yields_to_added(certificate: pb.Certificate, others: list[pb.Certificate], host: str) -> bool:
-    """Whether the swarm signs the certificate, and a user has added a later or a more exact one.
+    """Whether a self-signed certificate must give way to a later or more exact one that a user has added.
 
-    Its renewals would otherwise outlast that one, and give the host a certificate that browsers refuse.
+    Its renewals would otherwise outlast the user's, and give the host a certificate that browsers refuse.
     """
     return certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM and any(
         other.created_at.ToNanoseconds() > certificate.created_at.ToNanoseconds()

@@ -77,7 +77,7 @@ def _without_image(spec: pb.ServiceSpec) -> pb.TaskSpec:
 
 
 def note_rollback(service: pb.Service, undone: pb.ServiceSpec) -> None:
-    """Remembers the image of the `undone` spec, which a rollback has replaced in `service`."""
+    """Records in `service` the image of the `undone` spec, which a rollback has replaced."""
     digest, restored = digest_of(undone), digest_of(service.spec)
     if digest and digest != restored and (undone.follow_image_ns or service.spec.follow_image_ns):
         earlier = [

@@ -31,7 +31,7 @@ ReadKey = tuple[str] | tuple[str, str, object]
 
 
 class Record(NamedTuple):
-    """An encoded `AuditRecord`, with what readers select it by."""
+    """An encoded `AuditRecord`, with the fields by which readers filter it."""
 
     raft_index: int
     time_ns: int
@@ -134,7 +134,7 @@ class History:
         self._release(versions[:-REVISIONS_SHOWN])
 
     def edit_placements(self, edit: Callable[[pb.Placement], object]) -> None:
-        """Edits the placement of every revision. This is not replicated: only for a store without a group."""
+        """Edits the placement of every revision. Not replicated, so only for a store outside a Raft group."""
         for service_id in self.service_ids():
             revisions = self.revisions_of(service_id)
             for revision in revisions:

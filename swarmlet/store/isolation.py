@@ -50,7 +50,7 @@ class Ticket:
         return not self._writes.isdisjoint(reader.reads)
 
     async def moved(self) -> None:
-        """Waits until the transaction is proposed, gets in doubt, or leaves the queue."""
+        """Waits until the transaction is proposed, has an unknown outcome, or leaves the queue."""
         self._moved = self._moved or asyncio.Event()
         await self._moved.wait()
 
@@ -93,7 +93,7 @@ class TransactionQueue:
         return None
 
     def doubt(self, ticket: Ticket) -> None:
-        """Keeps a proposed transaction in the queue until `remove` is called for it."""
+        """Keeps a proposed transaction with an unknown outcome queued until `remove` is called for it."""
         self.in_doubt.add(ticket)
         ticket.notify()
 

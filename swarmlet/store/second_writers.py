@@ -17,7 +17,7 @@ _ProgramKey = tuple[str, int, str]
 
 
 class SecondWriters:
-    """Caches what it reads, so it is made for one request or one pass of the scheduler."""
+    """Finds other writers of a task's data. Caches its reads: use one per request or scheduler pass."""
 
     def __init__(self, view: Tables) -> None:
         self._view = view
@@ -50,13 +50,13 @@ class SecondWriters:
         return self._users[name]
 
     def spec_of(self, task: pb.Task) -> pb.ServiceSpec:
-        """Returns the present spec of the task's service or, without one, what the task knows of it."""
+        """Returns the current spec of the task's service, or one built from the task if there is none."""
         if service := self._view.services.get(task.service_id):
             return service.spec
         return pb.ServiceSpec(name=task.service_name, labels=task.service_labels, task_template=task.spec)
 
     def _excludes(self, task: pb.Task, other: pb.Task, name: str) -> bool:
-        """Whether the programs exclude each other. The orchestrator keeps a service's replicas apart."""
+        """Whether two tasks must not share the data `name`. Replicas are kept apart by the orchestrator."""
         are_siblings = task.service_id == other.service_id and not (task.one_off or other.one_off)
         if task.id == other.id or are_siblings:
             return False

@@ -52,7 +52,7 @@ log = structlog.get_logger(__name__)
 
 
 class Proposer(Protocol):
-    """What the store needs of `raft.consensus`."""
+    """The interface through which the store commits entries; implemented by `raft.consensus`."""
 
     async def propose(self, data: bytes) -> object:
         """Commits an entry, and returns what `apply` returned for it on this manager.

@@ -176,7 +176,7 @@ class Table(Generic[T]):
         return [value for key, value in self._by_id.items() if key.startswith(prefix)]
 
     def read_keys(self, value: T) -> Iterator[ReadKey]:
-        """Yields the reads that return the object, as it is stored now or once `value` replaces it."""
+        """Yields the read-set keys that match the object, both as stored and as replaced by `value`."""
         yield (self.kind,)
         yield self.kind, "id", value.id
         for version in (self._by_id.get(value.id), value):
@@ -186,7 +186,7 @@ class Table(Generic[T]):
                     yield from ((self.kind, index, key) for key in keys_of(version))
 
     def name_taken(self, name: str) -> AlreadyExists:
-        """The error for a name that another object has."""
+        """Builds the error for a name that another object of this kind already has."""
         return AlreadyExists(f"name conflicts with an existing object: {self.kind} {name} already exists")
 
     def put(self, value: T) -> None:
@@ -543,7 +543,7 @@ def _ports_of_service(service: pb.Service) -> set[tuple[int, int]]:
 
 
 def _version_names(value: pb.Secret | pb.Config) -> list[str]:
-    """Returns the object's name; none once it is removed, since it is no version of a later namesake."""
+    """Returns the object's name for the index; none once removed, so a later namesake is unrelated."""
     return [] if is_removed(value) else [value.spec.name]
 
 

@@ -107,7 +107,7 @@ class Transaction:
         self._record(pb.CHANGE_KIND_DELETE, kind(id=object_id), expected_version=expected_version)
 
     def fills(self, slot: SlotKey) -> bool:
-        """Whether this transaction makes a task of the slot."""
+        """Whether this transaction creates a task in the slot."""
         return self._new_in_slot.get(slot, 0) > 0
 
     @property

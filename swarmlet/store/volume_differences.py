@@ -32,7 +32,7 @@ def expand(change: pb.StoreChange, view: Tables) -> None:
 
 
 def _base(change: pb.StoreChange, view: Tables) -> pb.VolumeInventory | None:
-    """Returns the inventory of the node that the change updates; None for other and for outdated changes."""
+    """Returns the stored volume inventory of the updated node; None for other or outdated changes."""
     if change.kind != pb.CHANGE_KIND_UPDATE or not change.object.HasField("node"):
         return None
     node = view.nodes.get(change.object.node.id)

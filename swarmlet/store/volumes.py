@@ -60,7 +60,7 @@ def ignores_claims(placement: pb.Placement) -> bool:
 
 
 def placement_of(view: Tables, task: pb.Task) -> pb.Placement:
-    """The service's present placement: changing it does not replace the tasks."""
+    """Returns the current placement of the task's service, which can change without new tasks."""
     service = view.services.get(task.service_id)
     return (task.spec if service is None else service.spec.task_template).placement
 
@@ -152,7 +152,7 @@ def unnamed_data(view: Tables, task: pb.Task) -> list[Storage]:
 
 
 def claim_of(view: Tables, key: VolumeKey) -> pb.VolumeClaim | None:
-    """The claim, unless it was released."""
+    """Returns the claim with this volume key; None if there is none or it was released."""
     claim = view.volume_claims.get(key.claim_id)
     return claim if claim is not None and not claim.spec.released else None
 
@@ -244,13 +244,13 @@ def holders_of(view: Tables, name: str) -> list[pb.Node]:
 
 
 def without_former(nodes: Sequence[pb.Node]) -> list[pb.Node]:
-    """The nodes, except those that are down while their host is up under a new id, as after a restore."""
+    """Returns the nodes without Down ones whose host is up under a new id, as after a restore."""
     up = {node.description.hostname for node in nodes if node.status.state == pb.NODE_STATE_READY}
     return [n for n in nodes if n.status.state == pb.NODE_STATE_READY or n.description.hostname not in up]
 
 
 def can_mark(node: pb.Node) -> bool:
-    """Whether the node is up, and has a version that keeps marks."""
+    """Whether the node is up, and its version can mark volumes as superseded."""
     is_up = node.status.state == pb.NODE_STATE_READY
     return is_up and node.description.feature_level >= VOLUME_SAFEGUARDS_LEVEL
 
@@ -291,7 +291,7 @@ def split_by_superseded(view: Tables, tasks: list[pb.Task]) -> list[list[pb.Task
 
 
 def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Node]:
-    """The node that the mark is for, or the same host after it has joined again. Never a claimed node."""
+    """Returns the node that a pending mark is for, or its rejoined host; never a claimed node."""
     node = view.nodes.get(pending.node_id)
     nodes = [] if node is None else [node]
     if node is None or node.status.state != pb.NODE_STATE_READY:

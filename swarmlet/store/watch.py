@@ -40,7 +40,7 @@ class ObjectChange:
         object.__setattr__(self, "current", value)
 
     def differs(self, facts: Callable[[Any], object]) -> bool:
-        """Whether `facts` of the object has changed; an object that does not exist counts as None."""
+        """Whether the change alters `facts(object)`. A missing object counts as None."""
         old = None if self.old is None else facts(self.old)
         return old != (None if self.new is None else facts(self.new))
 
@@ -83,7 +83,7 @@ class Watcher:
         return changes
 
     async def changed(self, timeout_seconds: float | None = None) -> None:
-        """Waits for a change, or until the timeout. For readers that look at the view again in any case."""
+        """Waits for a change or the timeout, for readers that reread the view in either case."""
         with suppress(WatchOverflow, TimeoutError):
             async with asyncio.timeout(timeout_seconds):
                 await self.next()
