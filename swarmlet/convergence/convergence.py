@@ -75,7 +75,7 @@ OLD_TASKS_SECONDS = 30.0
 
 
 class Convergence:
-    """The known state of one service, on its way to a goal.
+    """Tracks one service's state from watch events, and evaluates it against a `Goal`.
 
     `nodes` returns the nodes, when the service's tasks depend on them.
     """
@@ -167,7 +167,7 @@ class Convergence:
         self._service = None
 
     def restart_timeout(self, now_seconds: float) -> None:
-        """Lets the wait timeout for failing, slow or missing tasks count from now at the earliest."""
+        """Restarts the wait timeout for failing, slow or missing tasks at `now_seconds`."""
         self._restarted_at = now_seconds
 
     def evaluate(self, now_seconds: float) -> ConvergenceStatus:
@@ -181,7 +181,7 @@ class Convergence:
         return status
 
     def replicas(self, now_seconds: float) -> ConvergenceStatus:
-        """How far the slots have settled, with tasks of any revision, and whatever an update waits for."""
+        """Returns the status of the slots, counting tasks of any revision and ignoring the update's waits."""
         assert self._service is not None
         status = self._compute_status(self._service, now_seconds, of_all_revisions=True)
         for slot in status.slots.values():

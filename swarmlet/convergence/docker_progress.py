@@ -22,7 +22,7 @@ from swarmlet.rules.tasks.slot_tasks import slot_of
 
 @dataclass(frozen=True)
 class DockerProgress:
-    """The state of a service that is no job, as the display gets it."""
+    """The state of a non-job service as shown to the progress display of Docker's client."""
 
     service: pb.Service
     tasks: Sequence[pb.Task]
@@ -34,7 +34,7 @@ class DockerProgress:
 
     @property
     def looks_converged(self) -> bool:
-        """Whether the display counts down to its success when it sees these tasks."""
+        """Whether Docker's progress display starts its success countdown when it sees these tasks."""
         mode = self.service.spec.mode
         running = {slot_of(task) for task in self.tasks if is_running(task)}
         if is_global(mode):
@@ -43,7 +43,7 @@ class DockerProgress:
 
     @property
     def is_premature(self) -> bool:
-        """Whether the display counts down although the update is not over, or old tasks have not ended."""
+        """Whether Docker's display would count down before the update is over or old tasks have ended."""
         return self.looks_converged and (self.is_rolling or self.has_stopping_tasks)
 
     def unconverged(self) -> DockerProgress:

@@ -15,7 +15,7 @@ CRASH_LOOP_SECONDS = 30.0
 
 @dataclass
 class SlotHistory:
-    """One slot's past. A task is steady once it is done, or serves and has run for the monitor time."""
+    """A slot's earlier progress and failures. A steady task is done, or served for the monitor time."""
 
     best_rank: float = -1
     """The most advanced task state that the slot has reached, plus 0.5 if it settled in that state."""

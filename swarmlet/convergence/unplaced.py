@@ -1,4 +1,4 @@
-"""What slots that have no node mean for a command that waits. Pure.
+"""Decides how a waiting command treats slots without a node. Pure.
 
 Such a slot is excused if the command has not caused its wait: it had no node before, or it is a job's and
 queues behind the others.

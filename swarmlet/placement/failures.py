@@ -36,7 +36,7 @@ NO_FAILURES = NodeFailures({}, ())
 
 
 class FailureLog:
-    """Times are in seconds since 1970."""
+    """The recent task failures of each revision, by node. Times are in Unix seconds."""
 
     def __init__(self) -> None:
         self._failures: dict[tuple[str, int], dict[str, list[tuple[float, str]]]] = {}
@@ -57,7 +57,7 @@ class FailureLog:
     def of(self, view: Tables, task: pb.Task, now: datetime, *, is_only_replica: bool) -> NodeFailures:
         """Returns the failures of the task's revision.
 
-        An only replica has no other one to be compared with, nor a spread to lose, so it tries other nodes.
+        With `is_only_replica`, failed nodes are avoided: there is no replica to compare, or spread to lose.
         """
         window_start = now.timestamp() - _window_seconds(task)
         self._forget(now.timestamp())

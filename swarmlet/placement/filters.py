@@ -383,7 +383,7 @@ class Pipeline:
         return f"no suitable node ({'; '.join(map(self._explain, refused))})", refused[0].reason
 
     def _explain(self, node_filter: Filter) -> str:
-        """What the nodes that a filter excluded lack, and how many of them lack it if not all do."""
+        """Describes what the nodes rejected by a filter lack, with their number unless all lack it."""
         count = self._refused[node_filter]
         # Nodes are checked in an order that changes with their tasks; the message must not.
         lacking = self._lacking[node_filter].most_common()

@@ -58,7 +58,7 @@ class NodeInfo:
     """One node as the filters see it; `reserve` books a task that this pass places there."""
 
     def __init__(self, node: pb.Node, tasks: Iterable[pb.Task], failures: FailureLog | None = None) -> None:
-        """`failures` is told of each of the node's tasks that has failed."""
+        """Sums up what the node's tasks use, and adds the failed ones to `failures`."""
         self.node = node
         self._failures = failures
         self.id = node.id
@@ -215,7 +215,7 @@ def _unreachable_nodes(view: Tables) -> set[str]:
 
 
 class NodeSet:
-    """The accounts of all nodes, remembered from one pass to the next."""
+    """The `NodeInfo` of every node, cached from one scheduler pass to the next."""
 
     def __init__(self) -> None:
         self._revisions: dict[str, int] = {}

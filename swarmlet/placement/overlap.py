@@ -198,7 +198,7 @@ def _is_disposable(spec: pb.ServiceSpec) -> bool:
 
 
 def _volumes_everywhere(task: pb.Task) -> frozenset[str]:
-    """Those of the task's volumes that are the same on every node."""
+    """Returns the task's volumes whose data is the same on every node."""
     return volumes_of(task) & {mount.source for mount in task.spec.container_spec.mounts if is_remote(mount)}
 
 

@@ -1,4 +1,4 @@
-"""What a command has found that needs its user's attention."""
+"""Notices: findings of a command that need the user's attention."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ class DataDirectory(NamedTuple):
 
     @property
     def location(self) -> PurePosixPath:
-        """The directory below a volume's name or on the node, with templates unexpanded."""
+        """The data directory as a path below a volume's name or on the node, with templates unexpanded."""
         return PurePosixPath(Storage.of(self.mount).source, self.mount.volume_options.subpath, self.path)
 
 

@@ -46,7 +46,7 @@ class DataItem(NamedTuple):
 
     @property
     def takes_dump(self) -> bool:
-        """Whether a dump can be loaded into it."""
+        """Whether a database dump can be loaded into this volume or path."""
         return self.kind is DataKind.VOLUME and self.is_writable
 
 

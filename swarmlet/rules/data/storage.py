@@ -1,4 +1,4 @@
-"""Where a task may keep data on its node's disk. The one rule for that. Pure."""
+"""Defines the volumes and host paths in which a task may keep data on its node's disk. Pure."""
 
 from __future__ import annotations
 

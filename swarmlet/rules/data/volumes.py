@@ -41,7 +41,7 @@ _OF_ONE_TASK = re.compile(r"\.Node\b|\.Task\.(ID|Name|Address)\b")
 
 
 class VolumeKey(NamedTuple):
-    """What is claimed: a volume, one replica's own volume of that name, or one node's path."""
+    """The key of a claim: a shared volume, one replica's own volume, or a path on one node."""
 
     name: str
     replica: int = SHARED

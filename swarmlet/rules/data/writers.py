@@ -325,7 +325,7 @@ class Program:
     """
 
     def __init__(self, spec: pb.ServiceSpec, task: pb.Task, *, is_of_project: bool) -> None:
-        """`spec` is the service's present one: its `single_writer` changes without new tasks."""
+        """Describes the task's program. `spec` must be current: `single_writer` changes without new tasks."""
         container = task.spec.container_spec
         self._service = spec.name
         self._is_one_off = bool(task.one_off)
@@ -356,7 +356,7 @@ class Program:
             self._data = [self._database] if self._database else [DataDirectory(mount) for mount in mounts]
 
     def excludes(self, other: Program, name: str) -> bool:
-        """Whether the two must not have the same files open in the volume or path `name`."""
+        """Whether this program and `other` must not open the same files in the volume or path `name`."""
         if self._is_tool_beside(other) or other._is_tool_beside(self):
             return False
         if self._database and other._database and self._database.instance != other._database.instance:
@@ -378,7 +378,7 @@ class Program:
         return self._has_files_like(other) or other._has_files_like(self)
 
     def _is_server_of(self, other: Program) -> bool:
-        """Whether this is a one-off server, and the other a replica of its service, by whatever command."""
+        """Whether this is a one-off task that runs a server, and `other` is a replica of its service."""
         is_replica = self._service == other._service and not other._is_one_off
         return self._is_one_off and self._must_be_alone and is_replica and other._database is not None
 

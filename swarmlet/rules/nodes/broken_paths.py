@@ -1,4 +1,4 @@
-"""Puts together what the nodes report of the paths between them, for the scheduler and the problem list."""
+"""Combines the nodes' reports of broken network paths, for the scheduler and the problem list."""
 
 from __future__ import annotations
 

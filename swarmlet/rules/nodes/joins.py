@@ -12,7 +12,7 @@ from swarmlet.rules.nodes.departure import down_cause
 
 
 def is_unfinished_join(node: pb.Node) -> bool:
-    """Whether the leader has heard nothing of the node since it issued its first certificate."""
+    """Whether the node has not contacted the leader since its first certificate was issued."""
     # Such a node is Unknown, until a new leader marks it Down for missing its heartbeats.
     is_silent = (
         node.status.state == pb.NODE_STATE_UNKNOWN or down_cause(node) == pb.DOWN_CAUSE_HEARTBEAT_FAILURE

@@ -37,10 +37,10 @@ def places_of(node: pb.Node, labels: Sequence[str]) -> list[Place]:
 
 
 class Spread:
-    """How many of a service's slots each place has."""
+    """Counts a service's slots per node and per placement group, such as a zone."""
 
     def __init__(self, labels: Sequence[str], nodes: Iterable[pb.Node] = ()) -> None:
-        """`labels` are those of `spread_labels`. `nodes` has the node of each slot."""
+        """Counts slots by the spread preference keys `labels`. `nodes` has the node of each slot."""
         self.labels = labels
         self.on_node: Counter[str] = Counter()
         self._counts: Counter[Place] = Counter()
@@ -52,11 +52,11 @@ class Spread:
 
     @property
     def count_max(self) -> int:
-        """The count of the fullest place."""
+        """The highest slot count of any node or placement group."""
         return self._count_max[()]
 
     def places(self, node: pb.Node) -> list[Place]:
-        """Returns `places_of` the node, cached."""
+        """Returns the node's placement group at each preference level, then the node itself. Cached."""
         if node.id not in self._places:
             self._places[node.id] = places_of(node, self.labels)
         return self._places[node.id]

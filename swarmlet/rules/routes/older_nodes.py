@@ -50,7 +50,7 @@ def real_routes(service: pb.ServiceEndpoints) -> list[pb.Route]:
 
 
 def is_guarded(route: pb.Route) -> bool:
-    """Whether the route refuses some clients."""
+    """Whether the route has access rules that refuse some clients."""
     options = route.options
     return bool(options.basic_auth or options.allow or options.HasField("forward_auth"))
 

@@ -106,7 +106,7 @@ def _entries_of(
 
 
 def _replaces(new: pb.ServiceCaller, idle: pb.ServiceCaller) -> bool:
-    """Whether the caller has changed ports: it began to call the new one when it last called the idle one."""
+    """Whether the caller has switched ports: its first call to `new` coincided with its last to `idle`."""
     is_newer = new.first_seen_at.ToNanoseconds() > idle.first_seen_at.ToNanoseconds()
     return is_newer and abs(new.first_seen_at.seconds - idle.idle_since.seconds) <= REPORT_LAG_SECONDS
 

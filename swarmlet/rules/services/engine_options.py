@@ -73,6 +73,6 @@ def volume_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec) -> list[s
 
 
 def _release(version: str) -> int:
-    """The major version; 0 if it is not known."""
+    """Returns the major number of an engine's version string; 0 if it is unknown."""
     major = version.partition(".")[0]
     return int(major) if major.isdecimal() else 0

@@ -89,9 +89,9 @@ def leaves_ingress(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
 
 
 def has_stale_gateway(task: pb.Task, desired: pb.EndpointSpec) -> bool:
-    """Whether the task's only way out came with ports or routes, and `desired` has none.
+    """Whether the task has an external gateway only for its ports or routes, and `desired` has none.
 
-    A port in host mode needs that way too.
+    A host-mode port needs that gateway too.
     """
     if desired.ports or needs_ingress(desired) or not needs_ingress(task.endpoint.spec):
         return False

@@ -17,7 +17,7 @@ from swarmlet.rules.services.revision import revision_digest
 
 
 class Change(Enum):
-    """The classes of changes. A change with several parts has the first class that applies."""
+    """The kinds of spec change. A change with several parts gets the first kind that applies."""
 
     RELEASE = auto()
     """Tasks run something else: another image, command, variable, mount, target port, or secret data."""

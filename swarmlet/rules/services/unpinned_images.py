@@ -32,7 +32,7 @@ def misses_rebuild(service: pb.Service, after: pb.ServiceSpec) -> bool:
 
 
 def rebuild_warning(names: Sequence[str]) -> str:
-    """Returns the warning for the services of which `misses_rebuild` is true."""
+    """Returns the warning that these services keep running an old build of their image's tag."""
     return (
         f"no task of {', '.join(names)} is replaced: the image has the same tag and no digest, so a rebuild "
         f'is not noticed. "swarmlet service restart {" ".join(names)}" runs the build that each node has; '

@@ -49,7 +49,7 @@ class RollbackRequested:
 
 @dataclass(frozen=True)
 class Promoted:
-    """The gate opens, at a user's request or because the revision has passed it."""
+    """Event: the rollout is promoted past its gate, at a user's request or because it has passed."""
 
     resumes: bool = True
     """False if the gate was only removed, which says nothing about a failure at it."""

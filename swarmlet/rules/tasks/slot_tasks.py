@@ -51,7 +51,7 @@ class Phase(Enum):
 
 
 class Progress(Enum):
-    """How far a slot is with the update."""
+    """The stage that a slot has reached in a rolling update."""
 
     OUTDATED = auto()
     """A task of another revision serves in the slot."""
@@ -172,7 +172,7 @@ class SlotTasks:
 
     @property
     def survivors(self) -> list[pb.Task]:
-        """The last task if it is up to date, but not `recent`, because it has outlasted a failed release."""
+        """The slot's last task, if it is up to date but older than a failed release that it outlasted."""
         return [] if self.recent or self._is_outdated(self.last) else [self.last]
 
     @property

@@ -23,7 +23,7 @@ _SIGNAL = re.compile(
 
 
 def is_signal(text: str) -> bool:
-    """Whether engines on Linux know the signal. Commands may run elsewhere, so Python's list does not do."""
+    """Whether `text` names a Linux signal. Python's list is not used: the CLI may run on another OS."""
     return bool(_SIGNAL.fullmatch(text.upper()))
 
 

@@ -61,7 +61,7 @@ def stopping_tasks(tasks: Iterable[pb.Task]) -> Stopping:
 
 
 def waits_for_busy_node(task: pb.Task) -> bool:
-    """Whether the task's node reports a wait for its own work, as opposed to one for a pull or a program."""
+    """Whether the task waits in its node's work queue, as opposed to waiting for a pull or its program."""
     return task.status.wait_reason.startswith(_BUSY_NODE)
 
 
