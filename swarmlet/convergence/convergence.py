@@ -167,7 +167,7 @@ class Convergence:
         self._service = None
 
     def restart_timeout(self, now_seconds: float) -> None:
-        """Restarts the wait timeout for failing, slow or missing tasks at `now_seconds`."""
+        """Makes the wait timeout for failing, slow or missing tasks start no earlier than now."""
         self._restarted_at = now_seconds
 
     def evaluate(self, now_seconds: float) -> ConvergenceStatus:

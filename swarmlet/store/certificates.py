@@ -40,7 +40,7 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
 
 
 def _yields_to_added(certificate: pb.Certificate, others: list[pb.Certificate], host: str) -> bool:
-    """Whether a self-signed certificate must give way to a later or more exact one that a user has added.
+    """Whether a certificate signed by the swarm gives way to a user's later or more exact one.
 
     Its renewals would otherwise outlast the user's, and give the host a certificate that browsers refuse.
     """

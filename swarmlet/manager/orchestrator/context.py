@@ -134,7 +134,7 @@ class PlanContext:
         return self._good_revision.is_same_release(task)
 
     def is_done(self, task: pb.Task) -> bool:
-        """Whether the task has completed successfully. In a server's update, an early exit with 0 fails.
+        """Whether the task has succeeded. During a server's update, an early exit with 0 is no success.
 
         A service of unknown kind is treated as a server while it has other replicas to lose.
         """
