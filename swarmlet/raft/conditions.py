@@ -70,7 +70,7 @@ class Conditions:
         return self._stall_seconds
 
     def record_sync(self, manager: str, number: int, seconds: float, now: float) -> None:
-        """Records that the manager's sync of this number has taken `seconds` so far."""
+        """Records that the manager's journal sync `number` has taken `seconds` so far."""
         syncs = self._syncs[manager]
         if syncs and self._sync_numbers[manager] == number:
             syncs.pop()

@@ -25,7 +25,7 @@ class Restoring(Protocol):
 
 
 class StateMachine(Protocol):
-    """What the log's entries are applied to, in the same order on every manager."""
+    """The state to which Raft applies log entries, in the same order on every manager."""
 
     def apply(self, index: int, data: bytes) -> object:
         """Applies one entry. The result goes to the caller that proposed it here.
@@ -47,7 +47,7 @@ class StateMachine(Protocol):
 
 
 class Consensus(Protocol):
-    """One manager's view of the group."""
+    """One manager's interface to the Raft group: leadership, members, proposals and read barriers."""
 
     @property
     def node_id(self) -> str: ...
@@ -91,7 +91,7 @@ class Consensus(Protocol):
         """How many committed entries this manager knows that it lacks. Elections wait for them."""
 
     def conditions(self) -> pb.RaftConditions:
-        """Slow disks, stalling or broken links and elections, as this manager has seen them lately."""
+        """Returns the slow disks, stalled or broken links, and elections that this manager saw lately."""
 
     async def propose(self, data: bytes) -> object:
         """Commits an entry and returns what the state machine's `apply` returned for it here.

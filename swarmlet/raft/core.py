@@ -158,11 +158,11 @@ class Core(DuringSync, FollowerRole):
 
     @property
     def has_backlog(self) -> bool:
-        """Whether there is work for another round at once."""
+        """Whether work is pending, so that the next protocol round should run without delay."""
         return self.applied_index < self.commit_index or self._replicate_now
 
     def deadline(self) -> float:
-        """Returns when, on the engine's clock, the next round is due if nothing happens."""
+        """Returns when the next protocol round is due without a new event, on the monotonic clock."""
         if self.state == LEADER:
             return min(self._heartbeat_due, self._commit_notify_by)
         if self.node_id not in self.members:

@@ -76,7 +76,7 @@ class Elections(EngineState):
 
     @property
     def missing_entries(self) -> int:
-        """How many entries the last leader had committed beyond this log. No log without them gets a vote."""
+        """How many entries the last leader committed beyond this log. Candidates need them to get a vote."""
         return max(0, self._leader_commit_index - self.last_index)
 
     def _campaign(self) -> None:

@@ -152,7 +152,7 @@ class LeaderRole(Elections):
         return entries
 
     def is_response_only(self, message: pb.RaftMessage) -> bool:
-        """Whether a message only confirms that its sender has the log, all of which is committed."""
+        """Whether the message only acknowledges a log that is already fully committed."""
         return (
             self.state == LEADER
             and message.WhichOneof("message") == "append_reply"

@@ -60,7 +60,7 @@ def bootstrap(files: RaftFiles, member: pb.RaftMember) -> None:
 
 
 class RaftNode:
-    """Implements `consensus.Consensus`."""
+    """Runs one manager's Raft protocol on the event loop. Implements `consensus.Consensus`."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class RaftNode:
         self._contact = Reachability(silence_seconds=2 * settings.election_seconds_max)
 
     def configure(self, config: pb.RaftConfig) -> None:
-        """Applies a cluster's spec to the settings that this manager began with."""
+        """Applies the cluster's Raft configuration on top of this manager's initial settings."""
         self._settings = self._defaults.tuned(config)
         self.core.configure(self._settings)
         self._sync_watch.seconds = self._settings.heartbeat_seconds
@@ -174,7 +174,7 @@ class RaftNode:
         return pb.RaftMember(node_id=leader_id, address=address) if is_found else None
 
     def other_leader_address(self) -> str:
-        """Where the leader is; empty if there is none, or it is this manager."""
+        """Returns the leader's address; empty if there is no leader, or this manager leads."""
         leader = self.leader
         return leader.address if leader is not None and leader.node_id != self.node_id else ""
 
@@ -368,7 +368,7 @@ class RaftNode:
 
     @property
     def _is_idle(self) -> bool:
-        """Whether no round is under way or asked for, and no caller waits for one."""
+        """Whether no protocol round is running or scheduled, and no caller waits for one."""
         return not (self._is_scheduled or self._is_syncing or self._inbox or self._waiters)
 
     def _wake(self) -> None:
@@ -461,7 +461,7 @@ class RaftNode:
             self._set_alarm()
 
     def _fail(self, error: BaseException) -> None:
-        """Ends `run` with this error."""
+        """Stops this Raft node: `run` raises the error."""
         assert self._end is not None
         if not self._end.done():
             self._end.set_exception(error)

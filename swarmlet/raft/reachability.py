@@ -103,6 +103,6 @@ class Reachability:
         return min(moments, default=None)
 
     def _is_reconnecting(self, peer: str, now: float) -> bool:
-        """Whether the connection to the peer broke only just, and it was heard since, as on a lossy link."""
+        """Whether the peer's connection has only just broken, and the peer has sent a message since."""
         broken_at = self._disconnected_at.get(peer, float("-inf"))
         return now - broken_at < self.silence_seconds and self._heard_at.get(peer, broken_at) > broken_at

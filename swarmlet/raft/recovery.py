@@ -34,7 +34,7 @@ from swarmlet.raft.watermark import WatermarkFile
 
 @dataclass
 class Replayed:
-    """What replaying a manager's files has found."""
+    """The result of replaying a manager's snapshot and journal."""
 
     last_index: int
     last_term: int

@@ -38,7 +38,7 @@ _SLOT_BYTES = _CRC.size + OVERHEAD_BYTES + PIECE_BYTES
 
 
 class SnapshotCorrupt(SwarmletError):
-    """The file cannot be trusted; the node must not take part with it."""
+    """The snapshot file is damaged; the manager must not take part in Raft with it."""
 
 
 @dataclass(frozen=True)
@@ -110,7 +110,7 @@ def _take(stream: Iterator[bytes], buffer: bytes, size: int) -> bytes:
 
 
 def _verified(stream: Iterator[bytes], held: bytes, digest: hashlib._Hash, source: str) -> Iterator[bytes]:
-    """Yields all but the digest at the end, which it then checks. Raises SnapshotCorrupt."""
+    """Yields the stream without its trailing digest, then verifies that. Raises SnapshotCorrupt."""
     for part in chain([b""], stream):
         held += part
         if len(held) > _DIGEST_BYTES:

@@ -44,7 +44,7 @@ def restore_at_once(machine: StateMachine, source: SnapshotSource) -> None:
 
 @dataclass(eq=False, kw_only=True)
 class SnapshotManager:
-    """Implements `state.SnapshotCarrier`. All methods on the event loop."""
+    """Takes and transfers snapshots for `state.SnapshotCarrier`. Call it only on the event loop."""
 
     core: Core = field(init=False)
     """Set before anything is called."""
@@ -268,7 +268,7 @@ class SnapshotManager:
         return reader.snapshot, restoring
 
     def _fail(self, error: Exception) -> None:
-        """Stops this manager, which cannot keep what the leader sends it."""
+        """Stops this manager because it cannot store the leader's snapshot."""
 
         def stop() -> None:
             raise error

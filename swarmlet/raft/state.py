@@ -301,7 +301,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
 
     @property
     def leads(self) -> bool:
-        """Whether this is the leader and it has applied everything its predecessors committed."""
+        """Whether this manager is the leader and has applied all that earlier leaders committed."""
         return self.state == LEADER and self.applied_index >= self._opening_index
 
     def configure(self, settings: RaftSettings) -> None:
@@ -341,7 +341,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._transfers.pop(peer, None)
 
     def _note_contact(self, sender: str, address: str) -> None:
-        """Connects to a manager that expects an answer at an address that this log does not have."""
+        """Connects to a sender that expects a reply at an address which the local log does not list."""
         if not address or self.peers.get(sender) == address:
             return
         self._contacts.pop(sender, None)
@@ -441,7 +441,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         return self.election_seconds_min * settings.election_seconds_max / settings.election_seconds_min
 
     def _majority_sync_seconds(self, now: float) -> float:
-        """Returns how slow the disks of a majority are: no vote has to wait for a single slow one."""
+        """Returns the sync time that a majority of the disks meets, so that one slow disk does not count."""
         syncs = sorted(self.conditions.sync_seconds(member, now) for member in self.members)
         return syncs[(len(syncs) - 1) // 2] if syncs else 0.0
 

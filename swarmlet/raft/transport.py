@@ -211,7 +211,7 @@ class PeerStreams:
         self._current: dict[str, _Stream] = {}
 
     def accept(self, peer: str) -> asyncio.Protocol:
-        """The protocol of a new connection from an authorised peer; closes that peer's former one."""
+        """Returns the asyncio protocol for an authorised peer's new connection, and closes its old one."""
         previous_stream = self._current.get(peer)
         if previous_stream is not None:
             # What that connection has not delivered yet is outdated.
@@ -270,7 +270,7 @@ class _Stream(Connection):
             self.abort()
 
     def _wait_for(self, capacity: asyncio.Future[None] | None) -> None:
-        """Stops reading until there is room. The peer queues its messages, or drops the connection."""
+        """Pauses reading until `capacity` is done. Meanwhile the peer queues messages or disconnects."""
         if capacity is not None and self.is_open and not self._is_waiting:
             self._is_waiting = True
             self._transport.pause_reading()

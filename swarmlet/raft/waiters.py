@@ -26,7 +26,7 @@ class Waiters:
         self._stopped: SwarmletError | None = None
 
     def __bool__(self) -> bool:
-        """Whether a caller waits for something in a round other than a change of the leadership."""
+        """Whether any caller waits for a protocol round, other than for a change of leadership."""
         return bool(self._for_round)
 
     async def leadership(self, change_count: int) -> int:

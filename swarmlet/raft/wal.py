@@ -69,7 +69,7 @@ log = structlog.get_logger(__name__)
 
 
 class JournalCorrupt(SwarmletError):
-    """The file on disk cannot be trusted; the node must not take part with it."""
+    """The journal file is damaged; the manager must not take part in Raft with it."""
 
     def __init__(self, message: str, readable_bytes: int = 0) -> None:
         super().__init__(message)
@@ -122,7 +122,7 @@ class Journal:
 
     @property
     def dirty(self) -> bool:
-        """Whether something in memory is not on disk yet, or a rewritten file may take its place."""
+        """Whether a sync is needed: there are unsynced changes, or a rewritten file is ready."""
         return bool(self._pending) or self._must_rewrite or self._written_rewrite is not None
 
     @property
@@ -175,7 +175,7 @@ class Journal:
 
     @property
     def _written_rewrite(self) -> JournalRewrite | None:
-        """The new file, if it lacks only what was added to the journal while it was written."""
+        """Returns the rewritten journal file if it lacks only the records added during the rewrite."""
         return self._rewrite if self._rewrite is not None and self._rewrite.is_written else None
 
     def begin_rewrite(self) -> JournalRewrite:
@@ -306,7 +306,7 @@ class Journal:
         self._end = end
 
     def _preallocate(self, end: int) -> None:
-        """Adds zeros up to a multiple of AHEAD_BYTES; none if the disk has room for the frame alone."""
+        """Pads the file with zeros to a multiple of AHEAD_BYTES, unless the disk lacks the space."""
         self._file_bytes = end
         zeros = AHEAD_BYTES - end % AHEAD_BYTES
         try:
