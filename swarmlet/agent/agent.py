@@ -192,7 +192,7 @@ class Agent:
 
     @property
     def is_idle(self) -> bool:
-        """Whether every task here has ended, and the managers know that."""
+        """Whether all of this node's tasks have ended, and the managers have stored that."""
         machines = self._worker.machines()
         return self._reporter.is_confirmed and all(
             machine.has_ended and not machine.is_stopping for machine in machines
@@ -226,7 +226,7 @@ class Agent:
         return self._readiness.reason
 
     def set_unavailable_reason(self, reason: str) -> None:
-        """Sets why this node can run no tasks although its runtime may answer; empty: no such reason."""
+        """Sets a reason, other than its runtime, why this node can run no tasks; empty clears it."""
         if reason != self._readiness.obstacle:
             self._readiness.obstacle = reason
             if reason:

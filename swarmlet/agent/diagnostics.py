@@ -40,7 +40,7 @@ class NetworkDiagnostics:
         now: Callable[[], datetime],
         address: str,
     ) -> None:
-        """`address`: the node's own."""
+        """Prepares one session's diagnoses. `address` is this node's own address."""
         self._link = link
         self._network = network
         self._now = now

@@ -34,7 +34,7 @@ class TaskHooks(Protocol):
         """Starts any task, and keeps a proxy configured during the block."""
 
     def wait_reason(self, task: pb.Task) -> str:
-        """Returns what `running` makes the task wait for; empty for nothing."""
+        """Returns what a task waits for before the hook `running` lets it start; empty if nothing."""
 
     def redact(self, task: pb.Task, line: bytes) -> bytes:
         """Returns a line of the task's log as users may see it."""
@@ -49,7 +49,7 @@ class TaskHooks(Protocol):
         """Waits until all proxies use the current table."""
 
     async def drained(self) -> None:
-        """Waits for `applied`, and for the proxies' requests to draining tasks to end."""
+        """Waits until all proxies use the current table, and their requests to draining tasks end."""
 
     async def measure_traffic(self) -> dict[str, Totals] | None:
         """Returns the requests since the last call by service id; None if no proxy has counted any route."""

@@ -42,7 +42,7 @@ log = structlog.get_logger(__name__)
 
 
 class LogPublisher:
-    """All subscriptions of one session."""
+    """Sends task logs to the manager, for all log subscriptions of one session."""
 
     def __init__(self, node_id: str, link: ManagerLink, worker: Worker, runtime: Runtime) -> None:
         self._node_id = node_id

@@ -75,7 +75,7 @@ class _LeaderIsBack(NotLeader):
 
 
 class ManagerClient:
-    """Implements `link.ManagerLink`."""
+    """The agent's client for sessions and calls to the managers. Implements `link.ManagerLink`."""
 
     def __init__(
         self,
@@ -237,7 +237,7 @@ class ManagerClient:
         return self._calls_address or self._present
 
     async def _accepts_connections(self, address: str) -> bool:
-        """Whether the manager's kernel answers, which it also does while the manager is busy."""
+        """Whether the manager's host accepts a TCP connection, which works even if the manager is busy."""
         try:
             with await connected(*split_address(address), seconds_max=CONNECT_SECONDS):
                 return True
@@ -544,7 +544,7 @@ class _Standby:
 
 
 async def _until_ended(call: Any) -> None:
-    """Returns when the other side has ended the call, or raises why. Works also while nothing reads it."""
+    """Waits until the peer ends the gRPC call, and raises its error. Works while nothing reads the call."""
     end = CallStatus(call)
     await call.code()
     if error := await end.error():

@@ -112,7 +112,7 @@ class MemoryMonitor:
             self._pressure_changed()
 
     def _is_outdated(self, old: pb.MemoryPressure, new: pb.MemoryPressure, now: float) -> bool:
-        """Whether a task has become much larger than the description says."""
+        """Whether a task uses much more memory than the node's description last reported."""
         sizes = {task.name: task.size_bytes for task in old.largest_tasks}
         unlisted = min(sizes.values()) if len(sizes) == LARGEST_TASKS else 0
         growth = max(

@@ -36,7 +36,7 @@ log = structlog.get_logger(__name__)
 
 
 class NotReady(Unavailable):
-    """The runtime does not answer; the text is its error."""
+    """The container runtime does not respond. The message is the runtime's error."""
 
 
 class Readiness:

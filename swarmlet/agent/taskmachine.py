@@ -58,7 +58,7 @@ class PortsClosed(TaskFailed):
 
 
 class TaskMachine:
-    """Made by the worker, one per task."""
+    """Drives one task through its states towards the desired state. The worker creates one per task."""
 
     def __init__(
         self,
@@ -395,7 +395,7 @@ class TaskMachine:
             self._is_stopped = True
 
     async def _try_to_stop(self) -> None:
-        """Raises TaskFailed if the stop must be retried. Kills the task if its runtime has a defect."""
+        """Tries once to stop the task, and kills it on a runtime defect. Raises TaskFailed for a retry."""
         try:
             await self.controller.shutdown()
         except TaskFailed:
@@ -429,7 +429,7 @@ class TaskMachine:
 
     @contextmanager
     def _explaining(self, reason: Callable[[], str]) -> Iterator[None]:
-        """Keeps `reason` in the task's status, from when the block has lasted some seconds until its end."""
+        """Shows `reason` in the task's status while the block runs, once it has taken a few seconds."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 

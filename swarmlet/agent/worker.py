@@ -290,7 +290,7 @@ class Worker:
             self._note(machine)
 
     def _stopping(self, machine: TaskMachine) -> list[TaskMachine]:
-        """The tasks that must end before this one starts: those of its slot, and other writers."""
+        """Returns the tasks that must end before this one starts: its slot's, and other writers."""
         slot = _slot_of(machine.task)
         return [
             other

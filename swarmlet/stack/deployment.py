@@ -52,16 +52,16 @@ class Progress(Protocol):
         """Begins to watch a service."""
 
     def is_up(self, key: str) -> bool:
-        """Whether the service is followed and healthy, or complete if it has to be."""
+        """Whether the service is being watched and is healthy, or has completed if it must complete."""
 
     def has_succeeded(self, key: str) -> bool:
-        """Whether the service is followed and has reached its goal, which includes the monitor time."""
+        """Whether the service is being watched and has reached its goal, including the monitor time."""
 
     def failure(self, key: str) -> str | None:
         """Returns None unless the service will not come up; then the reason, empty if reported elsewhere."""
 
     async def wait(self, is_enough: Callable[[], bool]) -> None:
-        """Follows the services until `is_enough`."""
+        """Watches the services until `is_enough` returns True."""
 
 
 class Deployment:
@@ -130,7 +130,7 @@ class Deployment:
         await self._finish_moves()
 
     async def _reserve_names(self) -> None:
-        """Keeps the names of services that do not exist yet from leading to other stacks."""
+        """Reserves the DNS names of services not yet created, so they do not resolve to other stacks."""
         stack = self._plan.stack
         if stack.dns_names is None:
             return
@@ -376,7 +376,7 @@ def _failing_to(action: str) -> Iterator[None]:
 def _postponed(
     services: Sequence[ServiceChange], moves: Sequence[RouteMove], completing: Container[str]
 ) -> dict[str, Sequence[str]]:
-    """Returns, by key, the services that have to wait, with those that they wait for."""
+    """Maps the key of each service that has to wait to the services that it waits for."""
     postponed: dict[str, Sequence[str]] = {}
     holders: dict[Hashable, list[str]] = {}
     moving = {route_name(move.route) for move in moves}
@@ -423,8 +423,8 @@ def _optional_needs(plan: DeploymentPlan, key: str) -> set[str]:
 def _break_cycles(postponed: dict[str, Sequence[str]]) -> None:
     """Breaks cycles, so that no service waits for one that takes over its port, directly or not.
 
-    `postponed` has those that give up a port before those that take it over, so what the first service of
-    a cycle waits for there is something that it depends on, never a port.
+    In `postponed`, a service that releases a port precedes the one that takes it. So the first service of a
+    cycle always waits for a dependency, never for a port.
     """
     while True:
         try:

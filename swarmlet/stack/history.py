@@ -1,4 +1,4 @@
-"""What the revisions of a stack's services tell of its deployments, and plans that need no files."""
+"""Derives a stack's deployments from its services' revisions, and plans changes without Compose files."""
 
 from __future__ import annotations
 
@@ -278,7 +278,7 @@ def _is_restart(entry: HistoryEntry) -> bool:
 
 
 def _goes_beyond(deployment: PastDeployment, history: ServiceHistory, rollback: pb.ServiceRevision) -> bool:
-    """Whether a rollback gave a service settings that it had neither right before a deployment nor since."""
+    """Whether a rollback gave a service settings that it had neither just before the deployment nor since."""
     began_ns = deployment[0][1].created_at.ToNanoseconds()
     since = (revision for revision in history.revisions if revision.created_at.ToNanoseconds() >= began_ns)
     first_number = number_before(next(since))
@@ -301,7 +301,7 @@ def _all_needs(roles: Iterable[pb.Dependencies]) -> dict[str, set[str]]:
 
 
 def is_by_hand(entry: HistoryEntry) -> bool:
-    """Whether something else than a deployment has changed settings that a rollback would undo."""
+    """Whether the revision is a manual change, not a deployment, of settings that a rollback would undo."""
     return matters(entry.changes) and not (entry.revision.is_rollback or entry.revision.deployment.id)
 
 

@@ -64,7 +64,7 @@ class PayloadChange:
 
     @property
     def is_new_version(self) -> bool:
-        """Whether it gets a new id, which replaces the tasks of the services that use it."""
+        """Whether the secret or config gets a new id, which replaces the tasks that use it."""
         return (
             self.current is None or self.has_new_data or self.spec.templating != self.current.spec.templating
         )
@@ -72,7 +72,7 @@ class PayloadChange:
 
 @dataclass(frozen=True)
 class ServiceChange:
-    """A service as it is to be, and as it is, if it exists."""
+    """A service's desired spec, and its current state if it exists."""
 
     key: str
     """Its name in the file; its id if the file does not name it."""
@@ -109,13 +109,13 @@ class ServiceChange:
 
     @property
     def starts_rollout(self) -> bool:
-        """Whether it is changed, or its paused update is resumed."""
+        """Whether the deployment changes the service, or resumes its paused update."""
         return self.is_changed or (self.current is not None and is_paused(self.current))
 
 
 @dataclass(frozen=True)
 class DeploymentPlan:
-    """The changes, in the order in which they are made."""
+    """The changes that deploy a stack, in the order in which they are made."""
 
     stack: Stack
     networks: Sequence[pb.NetworkSpec]
@@ -201,7 +201,7 @@ def make_plan(
 
 
 def is_paused(service: pb.Service) -> bool:
-    """Whether an update without changes would resume its rollout."""
+    """Whether the service's rollout is paused, so that an update without changes resumes it."""
     return service.update_status.state in PAUSED
 
 

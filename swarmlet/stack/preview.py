@@ -64,7 +64,7 @@ class Preview:
 
 @dataclass(frozen=True)
 class _Target:
-    """A service as it is, and its spec as it would be stored; None if there is none."""
+    """A service's current state and its planned spec; either is None if it does not exist."""
 
     current: pb.Service | None
     spec: pb.ServiceSpec | None

@@ -94,7 +94,7 @@ async def _replaces_tasks(cluster: Cluster, change: ServiceChange) -> bool:
 
 
 def _is_due(name: str, dependency: str, histories: Mapping[str, ServiceHistory]) -> bool:
-    """Whether a deployment was to restart the service after its dependency, and has ended before that."""
+    """Whether a deployment ended before it could restart the service after its dependency."""
     revisions = (entry.revision for entry in histories[dependency].entries)
     times_ns = (
         revision.created_at.ToNanoseconds()

@@ -19,7 +19,7 @@ from swarmlet.stack.state import State
 
 
 class Handover(Enum):
-    """What happens to the old owner."""
+    """What happens to a route's old service when the route moves to another service."""
 
     WAITS = auto()
     """It is updated when the new one has converged."""
@@ -92,7 +92,7 @@ def _needs_from(spec: pb.ServiceSpec, holder: pb.ServiceSpec) -> bool:
 
 
 def _still_serves(spec: pb.ServiceSpec, before: pb.ServiceSpec, route: pb.Route) -> bool:
-    """Whether tasks of the new spec can be expected at the route's port. If not, they would never start."""
+    """Whether tasks of the new spec should still listen on the route's port; else they would never start."""
     if not route.target_port or route.target_port in target_ports(spec.endpoint_spec.routes):
         return True
     new, old = (version.task_template.container_spec for version in (spec, before))

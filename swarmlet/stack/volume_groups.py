@@ -137,7 +137,7 @@ def _plan(
 def _home_of(
     node_id: str, new: Sequence[str], group: Sequence[pb.ServiceSpec], nodes: VolumeNodes
 ) -> list[pb.Node]:
-    """Returns the node with the group's other volumes, if it is in the swarm. Raises if it is too small."""
+    """Returns the node with the group's existing volumes, if in the swarm. Raises if it is too small."""
     homes = [node for node in nodes.nodes if node.id == node_id]
     for home in homes:
         if reason := nodes.why_too_small(home, group):
@@ -177,7 +177,7 @@ def _project_folder_volumes(spec: pb.ServiceSpec) -> set[str]:
 
 
 def _may_spread(spec: pb.ServiceSpec) -> bool:
-    """Whether the service may be meant to have its folders on other nodes than their other users."""
+    """Whether the service may intentionally keep its project folders on other nodes than other services."""
     mode, placement = spec.mode.replicated, spec.task_template.placement
     has_replicas = not spec.mode.HasField("replicated") or max(mode.replicas, mode.autoscale.max) > 1
     return has_replicas or bool(placement.constraints) or not placement.pin_volumes

@@ -48,7 +48,7 @@ class CallDiscovery:
 
     @property
     def findings(self) -> object:
-        """A value that changes whenever `calls` does."""
+        """A comparable value that changes whenever the task's observed calls to services change."""
         return frozenset(self._seen_at), frozenset(self._refused_at)
 
     def calls(self) -> list[pb.ServiceCall]:
@@ -60,7 +60,7 @@ class CallDiscovery:
         ]
 
     def is_due(self, now: float) -> bool:
-        """Whether `poll` has work. Raises OSError."""
+        """Whether the task's calls need to be polled again. Raises OSError."""
         if self._failed_at is not None or self._refused_at:
             return True
         opened, failed = self._sockets.connection_counts()

@@ -87,7 +87,7 @@ class PortCheck:
             self._follow_probe(now, is_listening=is_listening)
 
     def is_due(self) -> bool:
-        """Whether `poll` has work: none while the port stays open with an empty queue. Raises OSError."""
+        """Whether the port needs a poll: not while it is open with an empty queue. Raises OSError."""
         if self._is_hidden:
             return False
         if self.state is not PortState.OPEN or self.queue_length or self._probe or self.is_urgent:

@@ -101,7 +101,7 @@ class TaskSockets:
             self._table = ProcfsTable(self._tables, files)
 
     def is_outdated(self) -> bool:
-        """Whether `refresh` has work."""
+        """Whether the snapshot of the task's socket table may be stale, and needs a `refresh`."""
         return isinstance(self._table, ProcfsTable) and self._table.is_outdated()
 
     async def refresh(self) -> None:

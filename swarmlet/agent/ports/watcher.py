@@ -167,7 +167,7 @@ class PortWatcher:
     def _is_due(
         self, sockets: TaskSockets, discovery: PortDiscovery, calls: CallDiscovery, now: float
     ) -> bool:
-        """Whether `_poll` could find anything new in a task that waits for no port."""
+        """Whether a poll could find anything new about a task that waits for no port."""
         return (
             self._expected != self._task.expected_ports
             or sockets.is_outdated()
