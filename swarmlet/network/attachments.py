@@ -55,7 +55,7 @@ class Endpoint:
 
     @cached_property
     def record(self) -> dict[str, object]:
-        """Its entry in the file. That lacks the service, since earlier versions refuse an unknown key."""
+        """Returns the endpoint's JSON record. It omits the service: older versions refuse unknown keys."""
         return {key: value for key, value in asdict(self).items() if key != "service_id"}
 
     @property
@@ -112,7 +112,7 @@ class Attachments:
         return self._networks.get(engine_network)
 
     def has_ipam(self, network_id: str) -> bool:
-        """Whether the engine asks the daemon for addresses on that network, and keeps no count itself."""
+        """Whether the engine gets this network's addresses from our IPAM driver, instead of its own."""
         return any(self._networks.get(engine_network) == network_id for engine_network in self._with_ipam)
 
     @property
@@ -127,7 +127,7 @@ class Attachments:
         return list(self._joined.values())
 
     def addresses(self) -> dict[str, set[IPv4Address]]:
-        """The IPv4 addresses on each network."""
+        """Returns the IPv4 addresses of this node's endpoints, by network."""
         addresses_by_network: dict[str, set[IPv4Address]] = defaultdict(set)
         for endpoint in self._joined.values():
             addresses_by_network[endpoint.network_id].add(endpoint.ip)

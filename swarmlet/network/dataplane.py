@@ -342,7 +342,7 @@ class KernelDataplane:
             await asyncio.to_thread(remove_spec, self._plugin_specs)
 
     async def rest(self) -> None:
-        """Stops the repairs: from here on, changes are made by a successor."""
+        """Stops repairing the kernel's state, because the next daemon takes over."""
         await self._background.cancel()
         await self._reconciler.close()
 

@@ -110,7 +110,7 @@ class Reader:
     """Converts successive endpoint tables to desired states, reusing the results for unchanged services."""
 
     def __init__(self, *, without_ipv6: bool = False) -> None:
-        """`without_ipv6`: services have no IPv6 virtual IPs here; their names resolve to IPv4 only."""
+        """With `without_ipv6`, services get no IPv6 virtual IPs, and their names resolve to IPv4 only."""
         self._services = ServiceReader(lambda service: list(_on_networks(service, without_ipv6=without_ipv6)))
         self._networks = NetworkReader(_named_network)
         self._names = NameTable(())

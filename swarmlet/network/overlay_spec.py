@@ -85,7 +85,7 @@ class OverlaySpec:
 
 @dataclass(frozen=True)
 class Repairs:
-    """What one sync did."""
+    """The repairs that one sync of the overlays has made."""
 
     changed: int = 0
     """How many things were made, changed or removed as requested, leftovers included."""

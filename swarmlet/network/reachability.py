@@ -104,14 +104,14 @@ class _Failures:
             self.is_reported = False
 
     def suspend(self, now: float, in_round: int) -> None:
-        """Drops the verdict on a path that is not probed. A probation stays."""
+        """Clears the failure state of a path that is no longer probed, but keeps its probation."""
         self.is_ejected &= self.probation_seconds > 0
         self.failing_since, self.answers_since, self.is_reported = now, None, False
         self.silent_from, self.silence = in_round, Silence.SHORT
 
 
 class Reachability:
-    """Has the node's newest endpoint table, and knows which of the paths to its nodes are broken."""
+    """Holds the node's newest endpoint table, and tracks which paths to other nodes are broken."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
@@ -230,7 +230,7 @@ class Reachability:
         self._to_idle_nodes.use(to_nodes - to_tasks)
 
     def _is_listed(self, path: NodePath) -> bool:
-        """Whether the path is among those to probe."""
+        """Whether the network path to another node is among those that this node probes."""
         return path in self._to_tasks.paths or path in self._to_idle_nodes.paths
 
     def _record(

@@ -70,7 +70,7 @@ class _Stage(Coalescer):
         self.failures: _Failures = []
 
     def has(self, table: EndpointTable | None) -> bool:
-        """Whether its part of the kernel matches the table, as far as is known."""
+        """Whether this stage has applied the table to the kernel, as far as is known."""
         return self.table is table and not self.failures
 
 
@@ -236,7 +236,7 @@ class Reconciler:
         return [subnet for subnet in subnets if subnet.version in versions and subnet not in own_subnets]
 
     def is_known(self, joined: Endpoint) -> bool:
-        """Whether the managers know of the container."""
+        """Whether the managers know of the container with this endpoint."""
         desired = self._sandboxes.intended
         return desired is not None and desired.has(joined.network_id, self._node_id, joined.ip)
 

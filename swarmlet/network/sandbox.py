@@ -221,7 +221,7 @@ class Sandbox:
             self._beginnings -= 1
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Runs something short in the container's namespace. Raises NotFound when it is not open."""
+        """Runs a short function in the container's namespace. Raises NotFound if that is not open."""
         namespace = self._namespace
         if namespace is None:
             raise NotFound(f"the network namespace {self.path} is not open")

@@ -83,7 +83,7 @@ class Sandboxes:
         self._background = TaskSet()
 
     def answer(self, names: NameTable) -> None:
-        """Answers DNS queries from these names from now on."""
+        """Switches the containers' DNS responder to this name table."""
         self._responder.use(names)
 
     async def read_nameservers(self) -> None:
@@ -169,7 +169,7 @@ class Sandboxes:
         return [sandbox for sandbox in self.opened() if not self._is_being_plugged(sandbox)]
 
     async def sync(self) -> list[Synced]:
-        """Updates the virtual IPs in the outdated `established` containers. The others catch up alone."""
+        """Updates the virtual IPs in outdated containers, except those being plugged in or out."""
         opened = self.established()
         outdated = await in_thread(
             lambda: [sandbox for sandbox in opened if sandbox.written != self._spec_for(sandbox)]

@@ -1,4 +1,4 @@
-"""What the waiting DNS fallback of an earlier release imports, after an upgrade on disk."""
+"""Re-exports names that an earlier release's waiting DNS fallback imports after an upgrade on disk."""
 
 from swarmlet.network.dns_fallback import stand_in
 

@@ -42,7 +42,7 @@ class TcpProbes:
         return sorted(node_id for node_id, count in self._failures.items() if count >= FAILURES_MIN)
 
     async def probe(self, table: EndpointTable | None, source: Source | None) -> None:
-        """Runs one round from this node's ingress address, if it has one. Raises OSError and NotFound."""
+        """Probes other nodes once from this node's ingress address, if any. Raises OSError and NotFound."""
         if table is None or source is None or not (targets := self._next_targets(table)):
             self._failures = {}
             return

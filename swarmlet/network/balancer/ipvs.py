@@ -155,7 +155,7 @@ class IpvsBalancer:
     ) -> None:
         """Writes the services to IPVS.
 
-        `before`, `marked`: what the kernel has of these services, and of those to be removed.
+        `before` and `marked` are the kernel's current IPVS services and marks for them and for removed ones.
         """
         after, marks = _expected(services), _firewall_marks(services)
         new_marks = {vip: mark for vip, mark in marks.items() if marked.get(vip) != mark}

@@ -37,7 +37,7 @@ PROTOCOLS = "{ tcp, udp, sctp }"
 
 @dataclass(frozen=True)
 class Family:
-    """What nftables calls things in one address family."""
+    """The nftables keywords and types for one IP address family."""
 
     table: str
     """nftables' name of the family, and of its header."""

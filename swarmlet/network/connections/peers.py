@@ -16,7 +16,7 @@ _NetworkAddress = tuple[str, str]
 
 @dataclass
 class Peers:
-    """Packed addresses of the other ends of connections."""
+    """The packed IP addresses of connections' remote ends, grouped by what has happened to them."""
 
     lost_servers: set[bytes] = field(default_factory=set)
     lost_callers: set[bytes] = field(default_factory=set)

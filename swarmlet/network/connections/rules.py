@@ -160,5 +160,5 @@ def _is_serving(task: pb.TaskEndpoint) -> bool:
 
 
 def _has_taken_its_slot(task: pb.TaskEndpoint) -> bool:
-    """Whether the task's program runs, healthy or not: it may be waiting for its predecessor's lock."""
+    """Whether the task's program runs, even if unhealthy, as when it awaits its predecessor's lock."""
     return _is_serving(task) or task.has_begun

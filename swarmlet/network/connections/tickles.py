@@ -21,7 +21,7 @@ _HOPS = 64
 
 
 def tickle_sockets(connections: Collection[Ends]) -> None:
-    """Tickles sockets of this namespace, each given as it sees itself.
+    """Makes local sockets send an ACK by injecting a SYN+FIN. Connections are as the sockets see them.
 
     No TCP sends SYN with FIN. So conntrack neither records nor translates the segment, and a listener would
     discard it. It never leaves the namespace.
@@ -30,7 +30,7 @@ def tickle_sockets(connections: Collection[Ends]) -> None:
 
 
 def tickle_clients(connections: Collection[Ends]) -> None:
-    """Tickles clients whose connections this namespace has forwarded, each given as the client sees it.
+    """Makes the clients of forwarded connections send an ACK. Connections are as the clients see them.
 
     A NAT drops an acknowledgement whose numbers are wrong, but takes this for a repeated SYN-ACK.
     """

@@ -82,7 +82,7 @@ class Addresses:
 
 @dataclass(frozen=True)
 class DnsClient:
-    """All that an answer depends on about the client. Valid for the table that made it."""
+    """The facts about a client that DNS answers depend on. Valid only for the table that made it."""
 
     networks: tuple[str, ...]
     """Ids, in the order in which they are searched."""
@@ -198,9 +198,9 @@ class NameTable:
 def _visible_records(
     dns_client: DnsClient, queries: Sequence[tuple[_Zone, str]], local_queries: Sequence[tuple[_Zone, str]]
 ) -> list[list[_Record]]:
-    """Returns the records of each zone that has its name; of no other stack if it is the client's stack's.
+    """Returns each zone's records for the name. If the client's stack has the name, other stacks' are hidden.
 
-    The zones of `local_queries` only tell whether it is.
+    The zones of `local_queries` serve only to decide whether the client's stack has it.
     """
     per_zone = [zone.forward[name] for zone, name in queries if name in zone.forward]
     stacks = {record.service.stack for records in per_zone for record in records}

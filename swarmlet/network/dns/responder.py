@@ -191,7 +191,7 @@ def _address_record(name: Any, address: Address) -> Any:
 
 
 def _address_in(name: str) -> Address | None:
-    """The address that a reverse name asks for."""
+    """Returns the IP address that a reverse DNS name stands for."""
     try:
         if name.endswith(_REVERSE_V4):
             return ipaddress.IPv4Address(".".join(reversed(name.removesuffix(_REVERSE_V4).split("."))))

@@ -61,7 +61,7 @@ SAMPLE_PORTS: Forwards = {
 
 
 class InnerRules(Protocol):
-    """The rules in one ingress namespace."""
+    """The load-balancing rules for published ports inside one ingress namespace."""
 
     def write(
         self,

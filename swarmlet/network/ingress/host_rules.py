@@ -27,7 +27,7 @@ class HostRules:
     """The rules on one host. Blocking: every method runs in a thread in the host's namespace."""
 
     def __init__(self, link: str) -> None:
-        """`link`: leads to the ingress namespace."""
+        """Prepares the rules. `link` is the host's interface to the ingress namespace."""
         self._link = link
         self._iptables = Iptables(CHAIN)
         self._table: RuleTable[str, Forward] | None = None

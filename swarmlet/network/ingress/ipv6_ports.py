@@ -49,7 +49,7 @@ class Ipv6Ports:
     """The IPv6 side of the ports that the kernel publishes on IPv4. Only one `sync` at a time."""
 
     def __init__(self, namespace: Path) -> None:
-        """`namespace`: the file that holds the node's ingress namespace."""
+        """Prepares the listeners. `namespace` is the file that holds the node's ingress namespace."""
         self._dialer = IngressDialer(namespace)
         self._listeners = Listeners(self._dialer)
         self._places: dict[PublishedPort, Place] = {}

@@ -53,7 +53,7 @@ _DUMPS = {RTM_GETRULE: encode(fibmsg, family=AF_INET6), RTM_GETROUTE: encode(rtm
 
 
 def ipv6_of(address: IPv4Address) -> IPv6Address:
-    """The IPv6 address of the node or task that has this one on the ingress network."""
+    """Derives the IPv6 address of a node or task from its IPv4 address on the ingress network."""
     return SUBNET[int(address)]
 
 
@@ -95,7 +95,7 @@ class Ipv6ReturnPaths:
     """One task's IPv6 address, filter and return routes. They stay until its namespace ends."""
 
     def __init__(self, address: IPv4Address) -> None:
-        """`address`: the task's own on the ingress network."""
+        """Prepares the return paths. `address` is the task's address on the ingress network."""
         self._address = address
         self._table = RuleTable[object, IPv4Address | TargetPort](RETURNS_TABLE, _elements, family="ip6")
         self._written_state: tuple[frozenset[IPv4Address], frozenset[TargetPort]] | None = None

@@ -64,7 +64,7 @@ _FORWARDING_WAS_OFF = "forwarding was off"
 
 @dataclass(frozen=True)
 class Names:
-    """What a node's ingress is called in the kernel."""
+    """The names of a node's ingress namespace and of its link in the kernel."""
 
     link: str
     namespace: Path
@@ -116,7 +116,7 @@ class HostSide:
                 kernel.link("add", ifname=self._names.link, kind="veth", peer=peer)
 
     def settle(self) -> int:
-        """Sets the link's address, settings and firewall rules. Returns how much was missing."""
+        """Sets the link's address, sysctls and firewall rules. Returns the number of repairs."""
         link = _link(self._names.link)
         if link is None:
             raise BalancerFailed(f"{self._names.link} was removed meanwhile")
@@ -184,13 +184,13 @@ class HostSide:
 
 
 class NamespaceSide:
-    """The side in the ingress namespace. `names`: as for `HostSide`."""
+    """The ingress namespace's end of the link to the host, and its overlay interface."""
 
     def __init__(self, names: Names) -> None:
         self._names = names
 
     def settle(self) -> int:
-        """Sets up this end of the link, its default route, and settings. Returns how much was missing."""
+        """Sets up this end of the link, its default route and sysctls. Returns the number of repairs."""
         with netlink(_ACTION) as kernel:
             index = _index(LINK_INSIDE)
             if index is None:
@@ -232,7 +232,7 @@ class NamespaceSide:
             _delete_link(kernel, INGRESS_INSIDE)
 
     def settle_network(self, network_id: str, node_address: IPv4Interface) -> int:
-        """Gives the plugged-in interface its address and sets it up. Returns how much was missing."""
+        """Gives the overlay interface its address and brings it up. Returns the number of repairs."""
         link = _link(INGRESS_INSIDE)
         if link is None:
             raise BalancerFailed(f"{INGRESS_INSIDE} was removed from the ingress namespace meanwhile")
@@ -292,7 +292,7 @@ def _delete_link(kernel: IPRoute, name: str) -> None:
 
 
 def _ensure_address(kernel: IPRoute, index: int, desired: IPv4Interface | None) -> int:
-    """Gives an interface this address only, and sets it up. Returns how much of that was missing."""
+    """Gives an interface only this address, and brings it up. Returns the number of repairs."""
     missing = 0
     if desired is not None:
         addresses = [

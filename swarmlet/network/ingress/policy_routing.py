@@ -87,7 +87,7 @@ class ReturnPaths:
     """
 
     def __init__(self, address: IPv4Address) -> None:
-        """`address`: the task's own on the ingress network."""
+        """Prepares the return routes. `address` is the task's address on the ingress network."""
         self._address = address
         self._rules = NftablesReturns() if _nftables_works() else IptablesReturns()
         self._nodes: frozenset[IPv4Address] | None = None

@@ -96,7 +96,7 @@ class PublishedPorts:
         return 0 if self._ingress is None else await self._ingress.repair_host()
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Runs something short in the ingress namespace. Raises NotFound when there is none."""
+        """Runs a short function in the ingress namespace. Raises NotFound if there is no namespace."""
         if self.namespace is None:
             raise NotFound("the ingress namespace does not exist")
         return await self.namespace.run(work)

@@ -109,11 +109,11 @@ class Reservation:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every port is reserved, so that `check` has nothing to find out."""
+        """Whether every published port is reserved on the host, so that no conflict can exist."""
         return self.desired <= self._sockets.keys()
 
     async def check(self, *, verify: bool) -> None:
-        """Finds out who has the new ports that could not be reserved; with `verify`, all such ports."""
+        """Finds the programs that hold new unreserved ports; with `verify`, all unreserved ports."""
         doubtful = self.desired - self._sockets.keys()
         if not verify:
             doubtful -= self.published | self._conflicts.keys()
@@ -132,7 +132,7 @@ class Reservation:
             self._conflicts[port].seen_at -= RESTART_SECONDS
 
     def withheld(self) -> set[str]:
-        """The ports that are left to programs or not checked yet, such as "22/tcp"."""
+        """The ports, such as "22/tcp", that are unpublished because of a host program or a pending check."""
         return {str(port) for port in (self.desired | self._conflicts.keys()) - self.published}
 
     def program_with(self, port: pb.PortConfig) -> str:

@@ -263,7 +263,7 @@ class Ingress:
         self._host.close()
 
     async def _settle(self) -> int:
-        """Makes the namespace and the link if missing. Returns how much was missing, 0 the first time."""
+        """Creates the namespace and link if missing. Returns the number of repairs, 0 the first time."""
         first = self._inside is None
         missing = 0
         if self._inside is not None:
@@ -297,7 +297,7 @@ class Ingress:
                 other.leave()
 
     async def _plug(self, network: IngressNetwork | None, *, was_there: bool) -> int:
-        """Connects the namespace to the ingress network. Returns how much was missing if `was_there`."""
+        """Connects the namespace to the ingress network. Returns the number of repairs if `was_there`."""
         inside = self._namespace()
         if network is None:
             self._network = None

@@ -33,7 +33,7 @@ _HOOKS = "PREROUTING|INPUT|FORWARD|OUTPUT|POSTROUTING"
 
 @dataclass(frozen=True)
 class Rules:
-    """What is in one chain."""
+    """The iptables rules of one chain."""
 
     condition: str
     """Which packets go through the chain, as iptables matches."""

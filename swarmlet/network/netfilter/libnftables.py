@@ -150,7 +150,7 @@ class Nft:
 
     @functools.cached_property
     def generations(self) -> Generations:
-        """Shared by all tables of the namespace, so that a write to one casts no doubt on the others."""
+        """The namespace's `Generations`, shared so that a write to one table does not invalidate others."""
         return _generations.setdefault(_OWN_NAMESPACE.stat().st_ino, Generations())
 
     def has_table(self, table: str) -> bool:

@@ -208,7 +208,7 @@ class RuleTable(Generic[K, V]):
         self._written_values, self._retained = dict(desired), {}
 
     def _learn_rules(self, commands: str) -> None:
-        """Notes how nftables lists the rules just written, which differs from version to version."""
+        """Records how nftables lists the rules just written, since that differs between versions."""
         self._listed_rules = _rules(self._nft.listed(f"list table {self._table}", elements=False) or [])
         self._commands = commands
 

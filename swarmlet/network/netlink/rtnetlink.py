@@ -73,7 +73,7 @@ class NetlinkRequest(NamedTuple):
 
 
 class Call(NamedTuple):
-    """One change that a method of `IPRoute` makes; otherwise as `NetlinkRequest`."""
+    """A kernel change that is made by calling a method of `IPRoute`, not by a raw message."""
 
     method: Callable[[IPRoute], object]
     what: str
@@ -255,7 +255,7 @@ def attributes(data: bytes, start: int = 0) -> dict[int, bytes]:
 
 
 def number_of(value: bytes | None) -> int:
-    """The unsigned number in one of `attributes`; 0 without one."""
+    """Decodes a netlink attribute's value as an unsigned integer; 0 if it is missing."""
     return int.from_bytes(value or b"", sys.byteorder)
 
 

@@ -125,7 +125,7 @@ def waiting_sockets() -> list[TcpSocket]:
 
 
 class WaitingSockets:
-    """Calls `waiting_sockets` for one namespace, unless it had none and has opened no connection since."""
+    """Lists a namespace's waiting sockets, but skips the dump if it had none and has opened none since."""
 
     def __init__(self) -> None:
         self._empty_at: list[bytes] | None = None

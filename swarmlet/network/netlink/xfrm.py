@@ -129,7 +129,7 @@ class PolicyId(nlmsg):  # type: ignore[misc]
 
 @dataclass(frozen=True)
 class State:
-    """How packets from one address to another are encrypted, or decrypted."""
+    """An IPsec security association: how packets from one address to another are encrypted or decrypted."""
 
     source: IPv4Address
     destination: IPv4Address
@@ -146,7 +146,7 @@ class State:
 
 @dataclass(frozen=True)
 class Policy:
-    """UDP packets to one port, from and to any address, must be inside ESP with a state of ours."""
+    """An IPsec policy that requires ESP for all UDP packets to one port."""
 
     outgoing: bool
     port: int

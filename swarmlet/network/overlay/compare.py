@@ -38,7 +38,7 @@ class Step(NamedTuple):
 
 
 class Entries(NamedTuple):
-    """What one overlay's tables should hold."""
+    """The desired FDB and neighbour entries of one overlay."""
 
     forwarding: Mapping[bytes, bytes]
     """MAC -> VTEP."""
@@ -102,7 +102,7 @@ def diff_peers(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entri
 def _contested_addresses(
     differing: Set[OverlayPeer], before: Set[OverlayPeer], entries: Entries
 ) -> set[Address]:
-    """Addresses that remaining peers may have as well. Usually none, which saves the search for those."""
+    """Returns the changed peers' addresses that other peers may share. Usually none, which saves a search."""
     if len(entries.neighbours) != len(before):
         return {peer.address for peer in differing}
     free = {peer.address for peer in differing & before}
@@ -115,7 +115,7 @@ def _restricted(values: Mapping[bytes, bytes], keys: Iterable[bytes]) -> dict[by
 
 
 class Devices(NamedTuple):
-    """What the links of one overlay should be."""
+    """The desired bridge, VXLAN device and ports of one overlay."""
 
     vxlan: VxlanSettings
     underlay: int

@@ -36,7 +36,7 @@ class DataPath:
     """Tracks the address and MTU of the data path. Call `refresh` first, and then periodically."""
 
     def __init__(self, configured: str, state: Path) -> None:
-        """`configured`: an IPv4 address, or an interface's name. `state`: a file of its own."""
+        """`configured` is an IPv4 address or an interface name. `state` is the file for the last one seen."""
         self._configured = configured
         self._state = state
         self._configured_address: IPv4Address | None = None

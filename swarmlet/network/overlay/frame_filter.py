@@ -154,7 +154,7 @@ def _uplink(interfaces: Mapping[IPv4Address, str], node_address: IPv4Address | N
 
 
 def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str], uplink: str) -> str:
-    """Returns the table's nft commands. Each hook's rules begin with the cheapest way out for a request."""
+    """Returns the table's nft commands. Each hook begins with the cheapest rule that lets requests pass."""
     to_vxlan = f"udp dport {{ {', '.join(map(str, (*ports, ENCRYPTED_DATA_PATH_PORT)))} }}"
     drop_local = 'counter name "from_this_host" drop'
     from_bridges = [f'iifname "{prefix}*" jump container' for prefix in _BRIDGE_PREFIXES]

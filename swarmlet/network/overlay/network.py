@@ -317,7 +317,7 @@ class OverlayNetwork(LinkNamespace):
         )
 
     def _port_name(self, mac: str) -> str:
-        """The name of both ends, unique because the host's namespace may have ports of several daemons."""
+        """Returns the name of both ends of a veth pair, unique even among several daemons on one host."""
         identity = f"{self._owner} {self._id} {mac}"
         return PORT_PREFIX + hashlib.sha256(identity.encode()).hexdigest()[:12]
 

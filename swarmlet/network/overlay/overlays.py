@@ -426,7 +426,7 @@ class Overlays:
             await asyncio.to_thread(network.close)
 
     def _left_over(self, held: set[str]) -> list[Path]:
-        """The namespaces that this daemon made and no longer needs. Similar names may be other programs'."""
+        """Returns this daemon's namespaces that are no longer needed. Others may have similar names."""
         paths = self._directory.glob(f"{self._prefix}*")
         ours = (path for path in paths if path.name.removeprefix(self._prefix).isdecimal())
         return sorted(path for path in ours if path.name not in held)

@@ -27,7 +27,7 @@ DRAIN_SECONDS = 1.5
 
 
 class Backend(NamedTuple):
-    """Where one task answers one port."""
+    """The address at which one task serves one published port."""
 
     task_id: str
     host: str
@@ -90,10 +90,10 @@ class TrackedConnection(Protocol):
     """A connection that goes, or is about to go, to a backend."""
 
     def backend_gone(self) -> None:
-        """Called when the backend is not even draining any more: its task has ended or is lost."""
+        """Notifies the connection that its backend's task has ended or is lost."""
 
     def backend_unreachable(self) -> None:
-        """Called when the backend may never answer, and another one could."""
+        """Notifies the connection that its backend may never answer, while another one could."""
 
 
 class Dialer(Protocol):
@@ -216,7 +216,7 @@ class BackendPool:
         return any(deadline > now for deadline in self._drain_deadlines.values())
 
     async def changed(self) -> None:
-        """Returns after the next update."""
+        """Waits for the next update of the pool's backends."""
         await self._changed.wait()
 
     def _hold(self, connection: TrackedConnection, backend: Backend) -> Backend:

@@ -147,7 +147,7 @@ async def refusal_of(sock: socket.socket, address: tuple[str, int]) -> OSError |
 
 
 def is_here(address: str) -> bool:
-    """Whether it is one of this host's addresses."""
+    """Whether `address` is one of this host's IP addresses."""
     try:
         with datagram_socket(address) as sock:
             sock.bind((address, 0))

@@ -124,7 +124,7 @@ class PortProxy:
         await self.wait_for_connections()
 
     def _addresses(self, requested: str) -> list[str]:
-        """Where to listen for a port with this `host_ip`."""
+        """Returns the local addresses on which to listen for a port with the `requested` host IP."""
         listen_address = self._listen_address
         if requested in ("", ANYWHERE, listen_address):
             ipv6 = ipv6_address(requested, publish_ipv6=self._publish_ipv6)
@@ -178,7 +178,7 @@ class PortProxy:
 
 
 class Listeners:
-    """The places where this process listens, each with its backends."""
+    """The proxy's listening sockets, each with its pool of backends."""
 
     def __init__(
         self,
@@ -197,7 +197,7 @@ class Listeners:
         self._closed_ports: list[_Port] = []
 
     async def update(self, routes: Mapping[Place, Route]) -> None:
-        """Listens at these places, and no others."""
+        """Listens on exactly the addresses and ports in `routes`."""
         self._closed_ports = [port for port in self._closed_ports if port.pool.is_draining()]
         for location in self._ports.keys() - routes.keys():
             port = self._ports.pop(location)

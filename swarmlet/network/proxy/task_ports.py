@@ -36,7 +36,7 @@ POLL_SECONDS, POLL_SECONDS_MAX = 0.02, 1.0
 
 
 class TaskDialer(Dialer, Protocol):
-    """Shows one container the addresses of its IPv6 clients."""
+    """Connects to one container from the source addresses of its IPv6 clients."""
 
     def close(self) -> None: ...
 

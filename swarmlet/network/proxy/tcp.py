@@ -331,7 +331,7 @@ class _UpstreamConnection(asyncio.Protocol):
                 self.owner.upstream_lost(TimeoutError())
 
     def drop(self, *, abort: bool) -> None:
-        """Ends the connection without telling the owner."""
+        """Closes the backend connection without notifying its client connection."""
         self.owner = None
         if abort:
             _end_with_reset(self._transport)
