@@ -96,7 +96,7 @@ class NamespaceWatch:
         self._is_closed = False
 
     def invalidate(self) -> None:
-        """Makes the next poll report a change. After a repair, the same damage would look like none."""
+        """Makes the next poll report a change, or damage that recurs after a repair would be missed."""
         self._is_invalid = True
 
     def close(self) -> None:

@@ -483,7 +483,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
             callback(None, Outcome.UNKNOWN)
 
     def snapshot_is_due(self, last_snapshot_bytes: int) -> bool:
-        """Whether the log is long by itself, or in comparison with the state (Ongaro's thesis, 5.1.2)."""
+        """Whether the log needs a snapshot, by its length or relative to the last one (Ongaro, 5.1.2)."""
         settings, applied = self._settings, self.applied_index - self._snapshot_index
         is_cheap = last_snapshot_bytes <= SNAPSHOT_LOG_RATIO * self._bytes_since_snapshot
         return (

@@ -58,7 +58,7 @@ class TaskInterrupted(TaskFailed):
 
 @dataclass(frozen=True)
 class TaskResources:
-    """What a task needs besides its own spec: the data of its secrets and configs, by id."""
+    """What a task needs besides its spec, such as the data of its secrets and configs."""
 
     secrets: Mapping[str, pb.Secret] = field(default_factory=dict)
     configs: Mapping[str, pb.Config] = field(default_factory=dict)
@@ -115,7 +115,7 @@ class Execution(Protocol):
         """Writes to the command's stdin, waiting while it does not read. Input after its end is dropped."""
 
     async def end_input(self) -> None:
-        """Lets the command read an end of file."""
+        """Closes the command's stdin."""
 
     async def resize(self, size: pb.TerminalSize) -> None: ...
 
@@ -126,7 +126,7 @@ class Execution(Protocol):
 
 
 class TaskController(Protocol):
-    """Drives one task. Made for a task that may or may not exist on the node yet."""
+    """Prepares, starts, stops and removes one task, which may or may not exist on the node yet."""
 
     async def prepare(self) -> None:
         """Prepares everything that the start needs: image, volumes, the container itself.
@@ -189,7 +189,7 @@ class TaskController(Protocol):
         """Returns what the pending call is waiting for, as text for users; empty if nothing."""
 
     def container_status(self) -> pb.ContainerStatus | None:
-        """Id, pid and (once ended) exit code; None before the task exists."""
+        """Returns the container's id, pid and, once ended, exit code; None before it exists."""
 
     def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:
         """The address on this host for each target port of the running task."""

@@ -54,7 +54,7 @@ class _Entry(NamedTuple):
 
 
 class Folder:
-    """The data directory of a volume. Methods raise OSError."""
+    """A volume's data directory that holds a project's files and tasks' writes. Methods raise OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -175,7 +175,7 @@ class Folder:
                     )
 
     def is_new(self) -> bool:
-        """Whether it has no files, and the owner and mode that the engine gives a volume."""
+        """Whether the folder has no files, and still has the owner and mode of a new volume."""
         with _open_dir(self._directory) as root:
             return _has_default_owner(root, self._directory.parent.stat().st_uid) and not any(_files(root))
 
@@ -189,7 +189,7 @@ class Folder:
         return is_whole
 
     def give_to(self, uid: int, gid: int) -> None:
-        """Changes the owner of the folder, and of all in it that no task has given to another user."""
+        """Changes the owner of the folder and its entries, except those that a task has chowned."""
         owners = {0, self._directory.stat().st_uid}
         for _, folders, files, parent in os.fwalk(self._directory):
             for name in (".", *folders, *files):
@@ -226,7 +226,7 @@ class Folder:
 
 
 class _Overlay:
-    """One pass that compares the project's entries, those of the last pass, and those in the folder."""
+    """One sync pass that compares the project's entries, the last pass's, and those in the folder."""
 
     inherits_owners = False
     """A container that starts as root often serves as another user, who then owns the folders."""
@@ -281,7 +281,7 @@ class _Overlay:
                 os.chown(self._staging / entry.version, *self.owner, follow_symlinks=False)
 
     def finished_record(self) -> pb.FolderRecord:
-        """The record after `merge`."""
+        """Returns the folder's new record of the project's entries. Call it after `merge`."""
         laid = {version[_KEY] for version in self.record.laid}
         self.record.left.extend(version for version in self._before.left if version[_KEY] not in laid)
         # `up` reads these only once all tasks have started.
@@ -420,7 +420,7 @@ class _Overlay:
 
 
 class _FileOverlay(_Overlay):
-    """For a folder whose only file is mounted by itself."""
+    """A sync pass for a folder whose single file is bind-mounted on its own."""
 
     def _is_removed(self, present_fingerprint: str, path: str) -> bool:
         """Whether the file is absent or empty. A task cannot remove a mounted file, so it empties it."""

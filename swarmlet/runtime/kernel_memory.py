@@ -49,7 +49,7 @@ class GroupMemory(NamedTuple):
 
 
 class NestedOoms(NamedTuple):
-    """What has happened in the groups below a control group."""
+    """The out-of-memory counters of the control groups below one control group."""
 
     kills: int
     limits_reached: int

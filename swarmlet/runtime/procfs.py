@@ -88,7 +88,7 @@ def send_signal(record: ProcessRecord, signal_number: int) -> bool:
 
 
 async def has_ended(record: ProcessRecord) -> None:
-    """Returns when the process has ended, be it a child or not; a zombie has ended."""
+    """Waits until the process has ended, even if it is no child. A zombie counts as ended."""
     try:
         descriptor = syscalls.pidfd_open(record.pid)
     except ProcessLookupError:
@@ -103,7 +103,7 @@ async def has_ended(record: ProcessRecord) -> None:
 
 
 async def readable(descriptor: int) -> None:
-    """Returns when the descriptor has data to read, or is at its end."""
+    """Waits until the descriptor has data to read, or is at end of file."""
     loop = asyncio.get_running_loop()
     is_readable = asyncio.Event()
     loop.add_reader(descriptor, is_readable.set)

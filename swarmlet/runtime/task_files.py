@@ -206,7 +206,7 @@ def secret_target(secret: pb.SecretReference) -> PurePosixPath:
 
 
 def is_own_directory(path: Path) -> bool:
-    """Whether it is a real directory that only this user can change. Anyone may take a name in /dev/shm."""
+    """Whether the path is a real directory that only this user can change. /dev/shm is world-writable."""
     try:
         status = path.lstat()
     except OSError:
@@ -339,7 +339,7 @@ def _host_ids(
 
 
 def _in_own_folder(folder: Path, name: str, ids: tuple[int, int] | None) -> Path:
-    """Makes the folder that is laid into the volume of a single file, and returns the file's path."""
+    """Creates the staging folder for a single file's volume, and returns the file's path in it."""
     if name in ("", ".", "..") or "/" in name:
         raise TaskRejected(f"invalid name {name!r} of a volume's file: it must not be a path")
     folder.mkdir(mode=0o755)

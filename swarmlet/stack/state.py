@@ -19,7 +19,7 @@ class Cluster(Protocol):
     """A front end's connection to the cluster."""
 
     async def __call__(self, operation: str, /, **fields: Any) -> Any:
-        """The response to an operation of control, such as "list_services". Raises SwarmletError."""
+        """Calls a control operation such as "list_services"; returns its response. Raises SwarmletError."""
 
 
 @dataclass(frozen=True)

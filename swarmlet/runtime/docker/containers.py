@@ -300,7 +300,7 @@ class Containers:
             await self._stop_on_engine(container, grace_seconds=0)
 
     async def _stop_on_engine(self, container: Container, *, grace_seconds: int | None = None) -> None:
-        """Has the engine stop the container. Its refusal is raised only if the container runs."""
+        """Asks the engine to stop the container. Raises a refusal only if the container still runs."""
         try:
             await self.engine.call_unless_done(APIClient.stop, container.id, timeout=grace_seconds)
         except EngineRefused:
@@ -393,7 +393,7 @@ class Containers:
         await asyncio.gather(self._refresh_unwanted(), *map(self._refresh_state, living))
 
     async def _refresh_unwanted(self) -> None:
-        """Stops or removes the containers that were started or created unseen, and are not wanted."""
+        """Stops or removes unwanted containers whose start or creation event was missed."""
         try:
             for entry in await until_answered(self.engine.containers):
                 tracked_container = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))

@@ -51,7 +51,7 @@ class EndedContainers:
         """Those of them that need not be measured again: the engine walks all their files for that."""
 
     async def largest_first(self) -> list[SizedContainer]:
-        """Returns the containers that are worth removing."""
+        """Returns the containers of ended tasks that are large enough to remove, largest first."""
         self._small &= self.task_ids
         removable_containers = []
         for task_id in self.task_ids - self._small:
@@ -80,7 +80,7 @@ class EndedContainers:
         return True
 
     async def largest_service(self) -> pb.Consumer:
-        """Returns the service whose containers, running or ended, take the most space."""
+        """Returns the service whose containers, running or ended, use the most disk space."""
         sizes = Counter({"": 0})
         for container in await self._measure():
             sizes[container.listed["Labels"].get(SERVICE_NAME_LABEL, "")] += container.size_bytes

@@ -18,7 +18,7 @@ _REFUSALS = ("address already in use", "port is already allocated")
 
 @asynccontextmanager
 async def naming_programs(task: pb.Task) -> AsyncIterator[None]:
-    """Puts the port and its program in front of a TaskFailed that is about a port in use."""
+    """Prefixes a TaskFailed about a port in use with that port and the program that holds it."""
     try:
         yield
     except TaskFailed as error:

@@ -48,12 +48,12 @@ class OomWatch:
         self._samples.append(_Sample(group, siblings))
 
     def note_fatal_kill(self, cause: str) -> None:
-        """Records that the exit is blamed on a kill, which neither a sample nor an event may have shown."""
+        """Records that an OOM kill ended the container, even if no sample or event showed one."""
         self.exit_cause = cause
         self._count(1)
 
     def note_exit(self) -> None:
-        """Counts a first kill that came too late for any sample."""
+        """Records the container's exit, and counts a first OOM kill that came after the last sample."""
         self._count(int(self._is_event_recent()))
 
     def kills(self, reported: pb.OomKills) -> pb.OomKills | None:
@@ -62,7 +62,7 @@ class OomWatch:
         return newest if newest.count else None
 
     def explains(self, exit_code: int, *, is_flagged: bool) -> bool:
-        """Whether the container has just exited because of a kill. `is_flagged` is its `OOMKilled`."""
+        """Whether an OOM kill has just ended the container. `is_flagged` is its `OOMKilled`."""
         has_survived_one = self._kills.count > 0 or self._event_at > -math.inf
         is_first_kill = is_flagged and exit_code == KILLED_EXIT_CODE and not has_survived_one
         return is_first_kill or self._is_event_recent()
@@ -76,7 +76,7 @@ class OomWatch:
         return max(sample.group.used_bytes for sample in self._samples) if len(self._samples) > 1 else 0
 
     def was_killed_below_its_limit(self) -> bool:
-        """Whether the kernel has just killed in a container, while none has reached its own limit."""
+        """Whether a container was just OOM-killed, although none has reached its own memory limit."""
         if not self._samples or (before := self._samples[0].siblings) is None:
             return False
         now = kernel_memory.nested_ooms(self._samples[0].group.parent)

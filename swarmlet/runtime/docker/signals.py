@@ -23,7 +23,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Signals:
-    """The signals for one task. Methods raise the engine's errors, and are then called again."""
+    """Signals one task's container. Methods raise the engine's errors, and the caller retries."""
 
     def __init__(self, containers: Containers, task: pb.Task) -> None:
         self._containers = containers

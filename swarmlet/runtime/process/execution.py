@@ -83,7 +83,7 @@ class _Streams:
         self._input = None
 
     async def _pump_output(self, until_ended: Callable[[], Awaitable[object]]) -> None:
-        """Passes the output on until the process has `until_ended`."""
+        """Forwards the process's output until the awaitable from `until_ended` completes."""
         copies = [asyncio.create_task(self._copy(*output)) for output in self._outputs.items()]
         try:
             await until_ended()

@@ -193,7 +193,7 @@ class SupervisedProgram(ContainerState):
 
     @property
     def is_alive(self) -> bool:
-        """Asks the kernel, since `ended` is set only after a scan of all processes, which may be slow."""
+        """Whether the program runs, by the kernel: `ended` is set only after a slow scan of processes."""
         process_record = procfs.read_record(self._supervisor.pid) if super().is_alive else None
         return (
             process_record is not None and process_record == self._supervisor and process_record.state != "Z"

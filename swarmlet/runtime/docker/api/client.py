@@ -23,7 +23,7 @@ from swarmlet.runtime.engine_address import socket_path
 
 
 class Client(APIClient):
-    """A client for a single operation, so that the engine cannot close an idle connection as it is reused."""
+    """An engine client used for one operation only, so that no idle connection is closed during reuse."""
 
     def __init__(self, url: str, version: Version | None, timeout_seconds: float) -> None:
         """Sets up a client for the API version (None: the engine's newest), with an idle timeout."""

@@ -153,7 +153,7 @@ class Connection:
 
 
 class _DrainingReader(asyncio.StreamReader):
-    """Keeps the data received so far when the connection ends with an error.
+    """A stream reader that keeps its buffered data when the connection ends with an error.
 
     That happens when the engine closes the connection without having read all input.
     """
@@ -221,7 +221,7 @@ async def supported_versions(url: str) -> ApiVersions:
 
 
 def unavailable(url: str, error: Exception, waited_seconds: float) -> EngineUnavailable:
-    """The error for the user when a request got no answer."""
+    """Builds the user-facing error for a request that the engine did not answer."""
     causes = list(_causes(error))
     if any(isinstance(cause, PermissionError) for cause in causes):
         return EngineUnusable(

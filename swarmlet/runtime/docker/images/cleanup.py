@@ -154,8 +154,8 @@ class ImageCleanup:
         """Keeps pushed images and those in use from a prune, which spares only those that have a container.
 
         `with_tagged` says whether the prune also removes images that have a tag. `spared` names further
-        images to keep. A full disk takes no container. That raises EngineRefused if a pushed image would be
-        lost, and with `is_strict` for any image.
+        images to keep. On a full disk, no protecting container can be created. That raises EngineRefused if a
+        pushed image would be lost, and with `is_strict` for any image.
         """
         needed = await self._needed(spared)
         running = await self._engine.call(APIClient.containers)
@@ -309,7 +309,7 @@ class ImageCleanup:
         self._records.pulled.pop(image_id, None)
 
     async def _delete(self, image: Json) -> None:
-        """Removes the image's names, never by force. The image goes with the last one."""
+        """Untags the image, never by force. The engine deletes it with its last name."""
         for name in _names(image):
             if await self._engine.image_id(name) == image["Id"]:
                 await self._engine.call_long(APIClient.remove_image, name)

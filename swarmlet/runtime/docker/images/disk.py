@@ -93,7 +93,7 @@ class EngineDisk:
         return disk
 
     def report(self, disk: pb.Disk | None) -> bool:
-        """Makes `disk` the reported one if it differs enough; returns whether it does."""
+        """Replaces the reported disk usage if `disk` differs enough; returns whether it did."""
         old = self.reported
         if old is None or disk is None:
             differs = old is not disk

@@ -229,7 +229,7 @@ class PushedImages:
 
 
 async def _chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:
-    """Yields the archive. One that stalls ends there, so that the engine refuses it."""
+    """Yields the image archive's chunks. A stalled input ends it early, so the engine refuses it."""
     with suppress(TimeoutError):
         while True:
             async with asyncio.timeout(STALL_TIMEOUT_SECONDS):

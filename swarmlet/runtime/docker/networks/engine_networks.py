@@ -217,7 +217,7 @@ class EngineNetworks:
         }
 
     async def offered_ids(self) -> dict[str, str]:
-        """The engine's names and ids of the `offered` networks that it has."""
+        """Returns the engine's names and ids of the networks that standalone containers may join."""
         entries = await self._labelled(NETWORK_LABEL)
         return {
             entry["Name"]: entry["Id"] for entry in entries if entry["Labels"][NETWORK_LABEL] in self.offered

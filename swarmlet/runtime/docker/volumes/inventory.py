@@ -89,7 +89,7 @@ class Inventory:
             self._changed()
 
     def folder(self, directory: Path) -> Folder:
-        """The one object through which the volume's data directory is read and changed."""
+        """Returns the shared `Folder` through which the volume's data directory is read and changed."""
         return self._folders.setdefault(directory, Folder(directory))
 
     def _build(self, volumes: list[Json], mounted: Set[str]) -> pb.VolumeInventory:
@@ -133,7 +133,7 @@ class Inventory:
             await self._follow_events(connected)
 
     async def _refresh_when_outdated(self) -> None:
-        """Makes one listing for all events that have arrived during the last."""
+        """Lists the volumes again after engine events, once for all that came during the last listing."""
         while True:
             await self._is_outdated.wait()
             self._is_outdated.clear()
