@@ -92,7 +92,7 @@ def _changed_variables(*lists: list[str] | None) -> list[str]:
 
 
 def _with_entries(before: list[Any], after: list[Any], current: list[Any]) -> list[Any]:
-    """Returns `after`, with its unchanged entries as `current` has them."""
+    """Returns `after`, with each unchanged entry replaced by its full version from `current`."""
     previous_entries, whole = ({repr(item) for item in items} for items in (before, current))
     # Lists of variables or ports are long, and their entries mostly need no search.
     partial = previous_entries - whole

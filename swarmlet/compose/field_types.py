@@ -47,7 +47,7 @@ DECIMAL_MODE = "a file mode that does not begin with 0 is decimal: write 0644, n
 
 @dataclass(frozen=True)
 class Location:
-    """The place of a value in a file."""
+    """The position of a value in a Compose file, for errors and warnings."""
 
     document: Document
     findings: Diagnostics
@@ -131,7 +131,7 @@ class FieldType:
         return override
 
     def is_absent(self, value: Any) -> bool:
-        """Whether a value that was read means the same as a missing one."""
+        """Whether a parsed value is equivalent to a missing one."""
         return value is None or value in ("", [], {}, False)
 
     def to_api(self, value: Any) -> Any:
@@ -168,7 +168,7 @@ class Scalar(FieldType):
 
 
 class Value(Scalar):
-    """A scalar for other code to parse, which may depend on how it is written."""
+    """The field type of a scalar that other code parses, possibly depending on its source text."""
 
     def read(self, value: Any, location: Location) -> str:
         text = super().read(value, location)
@@ -224,7 +224,7 @@ class Integer(FieldType):
 
 @dataclass(frozen=True)
 class Limit(Integer):
-    """A number for which -1 means no limit, which is 0 in the API."""
+    """The field type of a limit: -1 means unlimited, which is 0 in the API."""
 
     least: int = -1
 
@@ -233,7 +233,7 @@ class Limit(Integer):
 
 
 class Count(Integer):
-    """A number for which zero differs from a missing value."""
+    """The field type of a number for which zero differs from a missing value."""
 
     def merge(self, base: int, later: int) -> int:
         return later
@@ -435,7 +435,7 @@ class Environment(Pairs):
 
 
 class Options(Pairs):
-    """Like Pairs, but never a list."""
+    """The field type of a `KEY: value` mapping that may not be written as a list."""
 
     def read(self, value: Any, location: Location) -> dict[str, Any]:
         if not isinstance(value, dict):
@@ -497,7 +497,7 @@ class Record(FieldType):
         return location.document.error((*location.path, key), text, reason=reason, about=meant)
 
     def _suggested_path(self, key: str, location: Location) -> KeyPath:
-        """The path that was probably meant: of the same key further in or out, or of a similar one here."""
+        """Suggests the intended key path: the same key at another nesting level, or a similar key."""
         if inside := self._path_to(key):
             return *location.path, *inside
         for path, record in reversed(location.records):

@@ -21,7 +21,7 @@ class TooLarge(InvalidArgument):
 
 
 class Quota:
-    """An amount that all files of a project share."""
+    """A size limit that all files of a project consume together."""
 
     def __init__(self, limit: int, unit: str) -> None:
         self.limit = self.left = limit

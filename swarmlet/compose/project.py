@@ -487,7 +487,7 @@ def absolute(directory: Path, path: str) -> str:
 
 
 def _enabled(services: Mapping[str, Any], variables: Mapping[str, str]) -> dict[str, Any]:
-    """The services without profiles, and those with a requested one."""
+    """Returns the services that have no profile, or an enabled one."""
     requested = {profile.strip() for profile in variables.get(_PROFILES_VARIABLE, "").split(",")}
     enabled_services = {}
     for name, service in services.items():

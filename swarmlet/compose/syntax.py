@@ -90,7 +90,7 @@ class Command(FieldType):
 
 
 class Entrypoint(Command):
-    """An empty one differs from a missing one: it replaces the inherited entrypoint."""
+    """The field type of `entrypoint`. Unlike a missing one, an empty one replaces the inherited one."""
 
     def read(self, value: Any, location: Location) -> Any:
         return None if value is None else super().read(value, location)
@@ -219,7 +219,7 @@ class Keyed(Items):
         return self.merge(base, override)
 
     def _key_of(self, entry: dict[str, Any] | str) -> str:
-        """The value of `key`; the whole entry if it is a text, which still has variables."""
+        """Returns the entry's `key` field, or the whole entry if it is text with unexpanded variables."""
         return entry if isinstance(entry, str) else entry.get(self.key, "")
 
 
@@ -434,7 +434,7 @@ class Dependencies(Named):
 
 
 class Logging(Record):
-    """A later file's options replace the earlier ones if its driver is another one."""
+    """The field type of `logging`. A later file's options replace earlier ones if the driver differs."""
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         return later if _differ_in_driver(base, later) else super().merge(base, later)
@@ -448,7 +448,7 @@ def _differ_in_driver(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
 
 
 class External(FieldType):
-    """Whether the object is created outside the stack. The older form, `{name: ...}`, stays a mapping."""
+    """The field type of `external`: a flag, or the older form `{name: ...}`, which stays a mapping."""
 
     def read(self, value: Any, location: Location) -> bool | dict[str, Any]:
         if isinstance(value, dict):

@@ -41,7 +41,7 @@ def containers_left_warning(node_id: str, reason: str) -> str:
 
 
 def no_response(managers: Sequence[str], seconds: float, now: datetime) -> str:
-    """The warning on a worker that has not reached the leader for `seconds`."""
+    """Returns the warning for a worker that has not reached the leader for `seconds`."""
     return (
         f"This node has not reached the leader of its swarm for {span(seconds)} "
         f"(managers tried: {', '.join(managers)}). Its tasks keep running, and it reconnects by "

@@ -69,7 +69,7 @@ class DnsFallback:
         return True
 
     def stop_predecessor(self) -> None:
-        """Makes the DNS fallback of an earlier daemon exit. Call it once DNS is redirected to this one."""
+        """Stops the DNS fallback of an earlier daemon. Call it once DNS is redirected to this daemon."""
         self._pid_file.unlink(missing_ok=True)
 
     def take_over(self) -> None:

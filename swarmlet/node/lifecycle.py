@@ -101,7 +101,7 @@ class Node:
             await asyncio.to_thread(tmpfs_owner.remove_all, self._state.path)
 
     async def until(self, stopped: asyncio.Event) -> None:
-        """Returns when `stopped` is set; raises the error if the node cannot continue."""
+        """Waits until `stopped` is set. Raises the node's error if it cannot continue."""
         stopping: asyncio.Future[Any] = asyncio.ensure_future(stopped.wait())
         watching = self._changing.spawn(watch_address(lambda: self.swarm, self._config, self._move))
         await asyncio.wait({stopping, watching, self._failure}, return_when=asyncio.FIRST_COMPLETED)

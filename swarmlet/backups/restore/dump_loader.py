@@ -80,7 +80,7 @@ class Loaded(NamedTuple):
 
 
 class _ProgramEnded(FailedPrecondition):
-    """The program has ended by itself."""
+    """The service's program, started to load a dump, has exited on its own."""
 
 
 @dataclass

@@ -23,7 +23,7 @@ class DumpSource(Protocol):
         """Returns at least the first HEAD_BYTES, or all. `chunks` yields them again."""
 
     def chunks(self) -> AsyncGenerator[bytes, None]:
-        """Yields the dump, once. Raises FailedPrecondition instead of ending if a part is missing."""
+        """Yields the dump's chunks, only once. Raises FailedPrecondition if a part is missing."""
 
 
 class SavedDump:

@@ -62,7 +62,7 @@ async def recall_backups(store: Store, restic: Restic) -> None:
 
 
 def _without_success(view: Tables) -> set[str]:
-    """Returns the ids of the services whose backup has not run yet, if the repository has any backup."""
+    """Returns the ids of the services without a backup run, if the repository has any backup."""
     if not (view.cluster() or pb.Cluster()).backups.state.HasField("last_success"):
         return set()
     return {service.id for service in view.services if _lacks_success(service)}

@@ -109,7 +109,7 @@ class BackupRunner:
                 await watcher.changed(wait_seconds)
 
     def _awaits_update(self, job: BackupJob) -> bool:
-        """Whether the queued job lets others pass, because it would stop a service that is being updated."""
+        """Whether the queued job is postponed, because it would stop a service that is being updated."""
         since = self._waiting_since.get(job.key, self._now())
         if has_to_wait := awaits_update(self._store.view, job.key, since, self._now()):
             self._waiting_since[job.key] = since

@@ -91,7 +91,7 @@ def _advance(tx: Transaction, key: str, now: datetime) -> None:
 
 @edit
 def _forget_outcome(tx: Transaction, key: str, repository: str) -> None:
-    """Drops what the status says about an earlier repository: the present one lacks those snapshots."""
+    """Clears the job's recorded outcome if it refers to an earlier backup repository."""
     with editing_status(tx, key) as status:
         if status.repository == repository:
             for field in ("repository", "last_success", "size_bytes", "volumes", "unread"):

@@ -252,7 +252,7 @@ def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, str, Tas
 
 
 def _route_balancer(route: pb.Route, service_name: str, tasks: Tasks, transports: Json) -> Json:
-    """Returns the balancer of a route, and adds the transport that it needs."""
+    """Returns Traefik's load balancer for a route, and adds the transport that it needs."""
     urls = [
         f"{_scheme(route, task, port)}://{address}:{port}"
         for task, address in tasks

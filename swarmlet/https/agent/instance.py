@@ -29,7 +29,7 @@ class Instance:
         self._namespace = namespace
 
     async def has_marker(self, marker: str) -> bool:
-        """Whether the router serves with the configuration that has this marker."""
+        """Whether Traefik has loaded the configuration that contains this marker."""
         return await self._get(marker, MARKER_STATUS) is not None
 
     async def metrics(self) -> str | None:

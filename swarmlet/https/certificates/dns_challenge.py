@@ -146,7 +146,7 @@ def _obsolete(certificate: pb.Certificate, settings: pb.ACMEConfig) -> list[pb.C
 
 
 def _is_same(one: pb.ChallengeRecord, other: pb.ChallengeRecord) -> bool:
-    """Whether both records have the same provider and value."""
+    """Whether two DNS challenge records have the same provider and value."""
     return (one.provider, one.value) == (other.provider, other.value)
 
 

@@ -1,4 +1,4 @@
-"""What the issuer needs from outside its event loop. Simulations replace all of it."""
+"""The certificate issuer's interfaces to ACME, DNS and threads. Simulations replace them all."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class OrderLost(OrderError):
 
 
 class OrderRejected(OrderError):
-    """The authority has refused; it counts such failures."""
+    """The ACME authority has refused the order, and counts that against its limits."""
 
 
 class DnsChallengeRejected(OrderRejected):
@@ -71,7 +71,7 @@ class Session(Protocol):
 
 
 class NameCheck(NamedTuple):
-    """Whether a name reaches the swarm."""
+    """The result of checking whether a host name leads to the swarm."""
 
     problem: str = ""
     """Empty if all its addresses do."""

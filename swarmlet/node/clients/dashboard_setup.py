@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from swarmlet.node.swarm import SwarmNode
 
     class Owner(Node, Protocol):
-        """The daemon."""
+        """The daemon's interface that the dashboard needs."""
 
         @property
         def swarm(self) -> SwarmNode | None: ...

@@ -251,7 +251,7 @@ class NodeNetwork:
         return reachable
 
     async def guests(self) -> Sequence[pb.Guest]:
-        """The containers on the cluster's networks here that do not belong to a task."""
+        """Returns this node's standalone containers: those on cluster networks without a task."""
         if self._plane is None or self._standalone_networks is None:
             return []
         return await self._standalone_networks.named(self._plane.guests())

@@ -157,7 +157,7 @@ def describe_choice(choice: RuntimeChoice) -> str:
 
 
 def engine_evidence(config: DaemonConfig) -> str:
-    """Why this host seems to have an engine, even if that does not answer; empty if it has none."""
+    """Returns the evidence that this host has an engine, even an unresponsive one; empty if none."""
     if config.docker_host or os.environ.get("DOCKER_HOST"):
         return "its address is given"
     path = socket_path(engine_url())

@@ -28,12 +28,12 @@ class CannotSend(Exception):
 
 
 def is_empty(folder: Path) -> bool:
-    """Whether it has only empty folders, and the files that keep such folders in Git. Raises OSError."""
+    """Whether the folder holds only empty folders and files like `.gitkeep`. Raises OSError."""
     return all(stat.S_ISDIR(status.st_mode) or path.name in PLACEHOLDERS for path, status in _walk(folder))
 
 
 def has_files(path: Path, hidden: Set[Path] = frozenset()) -> bool:
-    """Whether it is a file, or a folder with one outside `hidden`. What cannot be read counts as one."""
+    """Whether the path is a file, or a folder with a file outside `hidden`. Unreadable counts as True."""
     try:
         entries = _walk(path, hidden) if stat.S_ISDIR(path.lstat().st_mode) else [(path, path.lstat())]
         return any(
@@ -45,7 +45,7 @@ def has_files(path: Path, hidden: Set[Path] = frozenset()) -> bool:
 
 
 def is_server_data(folder: Path) -> bool:
-    """Whether it has the files of a database server. Raises OSError."""
+    """Whether the folder holds a database server's files. Raises OSError."""
     return any(path.name in _DATABASE_FILES for path in folder.iterdir())
 
 
@@ -61,7 +61,7 @@ def begins_database(file: Path, start: bytes) -> bool:
 
 
 def is_of_database(path: Path, status: os.stat_result) -> bool:
-    """Whether it is an SQLite database, its log, or a file or folder of a database server. Raises OSError."""
+    """Whether the path is an SQLite database or log, or belongs to a database server. Raises OSError."""
     if path.name in _DATABASE_FILES:
         return True
     if stat.S_ISDIR(status.st_mode):

@@ -39,7 +39,7 @@ class Options:
 
 @dataclass(frozen=True)
 class Origin:
-    """What a project is read from."""
+    """The sources of a project: its files, folder, variables and name."""
 
     name: str
     directory: Path

@@ -99,7 +99,7 @@ def split_words(text: str) -> list[str]:
 
 
 class _Command(Command):
-    """An empty command differs from a missing one: it replaces the image's."""
+    """The field type of a command. Unlike a missing one, an empty one replaces the image's."""
 
     def read(self, value: Any, location: Location) -> Any:
         if not isinstance(value, str):

@@ -1,7 +1,7 @@
-"""Adds entries to the lists of a Compose file, and leaves every other byte of it as it is. Pure.
+"""Adds entries to the lists `files` and `data` of a Compose file, and preserves all its other bytes. Pure.
 
-A YAML library would write the whole file anew. So text is inserted where the parser has found the lists, and
-the result is read again.
+A YAML library would reformat the whole file. So text is inserted at the positions that the parser reports,
+and the result is parsed again as a check.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def _find(node: yaml.Node, key: str) -> tuple[yaml.Node, yaml.Node] | None:
 
 
 def _end(node: yaml.Node) -> int:
-    """Where the node's last value ends. Its own end may lie after the comments of the next key."""
+    """Returns where the YAML node's last value ends. The node's end mark may include later comments."""
     while isinstance(node, yaml.CollectionNode) and not node.flow_style:
         node = node.value[-1][1] if isinstance(node, yaml.MappingNode) else node.value[-1]
     return int(node.end_mark.index)

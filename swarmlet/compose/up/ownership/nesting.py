@@ -47,7 +47,7 @@ class Sources(Protocol):
 
 
 class _Place(NamedTuple):
-    """Where a service sees a path in a folder around it."""
+    """The container path at which a service sees a subfolder through the mount of an outer folder."""
 
     service: str
     mount: Mount

@@ -144,7 +144,7 @@ def untracked_sources(
 
 
 def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
-    """Whether a user has only chosen a node for a new volume, which says nothing of its kind."""
+    """Whether the volume is new and only claimed for a node, which does not reveal what it holds."""
     is_new = volume.HasField("claim") and not (volume.exists or volume.claim.uses)
     return is_new and any(node.id == volume.node_id for node in nodes)
 

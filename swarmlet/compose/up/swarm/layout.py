@@ -42,7 +42,7 @@ class Layout:
         return any(mount.target == target and label in mount.volume_options.labels for mount in mounts)
 
     def writers_at(self, volume: str, relative: PurePosixPath) -> list[str]:
-        """Returns the services that are not stopped, and may write to that subfolder of the volume."""
+        """Returns the services that are not stopped, and may write to the volume's subfolder `relative`."""
         writers = []
         for name, spec in self.specs.items():
             if spec.mode.HasField("replicated") and not spec.mode.replicated.replicas:

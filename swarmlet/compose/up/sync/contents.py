@@ -178,7 +178,7 @@ def _visible_content(member: Member | None) -> object:
 
 
 def _is_equivalent(deployed: Mapping[Path, Member], members: Mapping[Path, Member]) -> bool:
-    """Whether the deployed archive has the same files, and calls none tracked that no longer is."""
+    """Whether the deployed archive has the same files, and marks no untracked file as tracked."""
     return deployed.keys() == members.keys() and all(
         old.content == members[path].content and (old.git != TRACKED or members[path].git == TRACKED)
         for path, old in deployed.items()

@@ -64,7 +64,7 @@ class Retention:
         self.changes.protected = set(filter(self._looks_like_data, self.changes.kept_unowned))
 
     def _check_volumes(self) -> None:
-        """Raises CannotSend if a path declared as a data volume is a deployed file that is absent here."""
+        """Raises CannotSend if a data volume's path is a deployed file that this checkout lacks."""
         for path in sorted(self.hidden & self.deployed.keys()):
             is_file = not self.deployed[path].is_folder and not os.path.lexists(path)
             if is_file and self.sources.chosen.get(path) is Kind.DATA:
@@ -88,7 +88,7 @@ class Retention:
         return self.removes_untracked or (self.changes.is_routine and git != UNTRACKED)
 
     def _once_committed(self, absent: Mapping[Path, Member]) -> set[Path]:
-        """Returns the files that git has tracked, although their archive does not say so."""
+        """Returns the absent files that git once tracked, although the archive does not mark them so."""
         checkout = self.sources.checkout(self.source)
         unsure = {
             path: member.data
