@@ -48,7 +48,7 @@ class NotFound(SwarmletError, code_name="NOT_FOUND", http_status=404): ...
 
 
 class AlreadyExists(SwarmletError, code_name="ALREADY_EXISTS", http_status=409):
-    """A name or id is taken."""
+    """An object with this name or id exists already."""
 
 
 class Conflict(SwarmletError, code_name="ABORTED", http_status=409):
@@ -56,7 +56,7 @@ class Conflict(SwarmletError, code_name="ABORTED", http_status=409):
 
 
 class FailedPrecondition(SwarmletError, code_name="FAILED_PRECONDITION", http_status=400):
-    """The cluster or the object is not in a state that allows it."""
+    """The state of the cluster or the object does not allow the request."""
 
 
 class PermissionDenied(SwarmletError, code_name="PERMISSION_DENIED", http_status=403): ...
@@ -70,11 +70,11 @@ class ResourceExhausted(SwarmletError, code_name="RESOURCE_EXHAUSTED", http_stat
 
 
 class Unavailable(SwarmletError, code_name="UNAVAILABLE", http_status=503):
-    """Nothing was done; trying again later may work."""
+    """The request was not carried out; a later retry may succeed."""
 
 
 class UnknownOutcome(SwarmletError, code_name="DEADLINE_EXCEEDED", http_status=504):
-    """It may or may not have been done; repeating it with the same operation id is safe."""
+    """The request may or may not have taken effect; a retry with the same operation id is safe."""
 
 
 class NotLeader(FailedPrecondition):
@@ -86,7 +86,7 @@ class NotLeader(FailedPrecondition):
 
 
 class TooOld(FailedPrecondition):
-    """The daemon that has to answer does not have the method."""
+    """The daemon's version is too old to have the requested method."""
 
     kind = "too-old"
 

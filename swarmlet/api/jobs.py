@@ -20,7 +20,7 @@ _SKIPPED_SEPARATOR = " UTC: "
 
 
 def job_of(mode: pb.ServiceMode) -> pb.ReplicatedJobMode | pb.GlobalJobMode:
-    """A job's mode; empty for other services."""
+    """Returns the job settings of a service's mode; empty if the service is no job."""
     return mode.global_job if mode.WhichOneof("mode") == "global_job" else mode.replicated_job
 
 

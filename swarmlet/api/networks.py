@@ -97,12 +97,12 @@ def driver_of(spec: pb.NetworkSpec) -> str:
 
 
 def is_node_local(network: pb.Network) -> bool:
-    """Whether each node makes the network by itself, with a driver of its engine."""
+    """Whether each node creates the network on its own, with a driver of its engine."""
     return driver_of(network.spec) != OVERLAY
 
 
 def is_config_only(network: pb.Network) -> bool:
-    """Whether it is a template on one node's engine. The swarm itself stores none."""
+    """Whether the network is a config-only template on one node's engine. The swarm stores none."""
     return driver_of(network.spec) == CONFIG_ONLY_DRIVER and not is_predefined(network)
 
 
@@ -120,7 +120,7 @@ def is_predefined(network: pb.Network) -> bool:
 
 
 def is_allocated(network: pb.Network) -> bool:
-    """Whether tasks can be attached to it."""
+    """Whether the network is allocated, so that tasks can be attached to it."""
     return is_node_local(network) or bool(network.driver_state.name)
 
 
@@ -142,7 +142,7 @@ def subnets_of(network: pb.Network) -> list[IPNetwork]:
 
 
 def is_attached(node: pb.Node) -> bool:
-    """Whether the cluster's networks are in the node's kernel."""
+    """Whether the node supports the cluster's overlay networks in its kernel."""
     engine = node.description.engine
     return engine.runtime == ATTACHED_RUNTIME and not engine.without_overlays
 
@@ -165,7 +165,7 @@ def data_path_text(path: pb.DataPath) -> str:
 
 
 def takes_standalone_containers(network: pb.Network) -> bool:
-    """Whether containers that no task made may join it."""
+    """Whether standalone containers, which belong to no task, may join the network."""
     return network.spec.attachable and not network.spec.ingress and not is_node_local(network)
 
 
@@ -234,7 +234,7 @@ def overlap(one: IPNetwork, other: IPNetwork) -> bool:
 
 
 def vxlan_id(network: pb.Network) -> int:
-    """The network's VNI; 0 before it has one."""
+    """Returns the network's VXLAN id (VNI); 0 before one is allocated."""
     text = network.driver_state.options.get(VXLAN_IDS_OPTION, "")
     return int(text) if text else 0
 

@@ -33,7 +33,7 @@ def may_move(old: TaskState.ValueType, new: TaskState.ValueType) -> bool:
 
 
 def is_to_run(desired: TaskState.ValueType) -> bool:
-    """Whether a task of this desired state is to run: for good, or a job's to its end."""
+    """Whether the desired state is to run: indefinitely, or to completion for a job."""
     return desired <= pb.TASK_STATE_COMPLETE
 
 
@@ -147,7 +147,7 @@ def ended_at(task: pb.Task) -> datetime:
 
 
 def place_of(task: pb.Task) -> str:
-    """What follows the service in a task's name: the slot, a global task's node, or a one-off task's kind."""
+    """Returns the part of a task's name after the service: slot, node (global), or one-off kind."""
     if task.one_off:
         return "run" if task.one_off == pb.ONE_OFF_RUN else "pre_start"
     return str(task.slot or task.node_id)

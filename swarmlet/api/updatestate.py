@@ -22,9 +22,9 @@ CANNOT_ROLL_BACK = "It cannot be rolled back"
 
 
 def is_rolling_back(service: pb.Service) -> bool:
-    """Whether a rollback is still rolling out. Asking for one again then changes nothing.
+    """Whether a rollback is still in progress, so that another rollback request changes nothing.
 
-    Its previous spec is the one that it leads away from, so a repeated command would bring that back.
+    The previous spec is then the one being undone, so a repeated rollback would otherwise restore it.
     """
     return service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
 

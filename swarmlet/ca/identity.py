@@ -106,7 +106,7 @@ class Identity:
 
     @property
     def lifetime(self) -> timedelta:
-        """The time from the certificate's signing, not from its earlier start date, to its expiry."""
+        """The time from the certificate's signing (not its backdated start) to its expiry."""
         return self.not_after - self.signed_at
 
     def is_valid(self, now: datetime) -> bool:

@@ -21,7 +21,7 @@ _ID = bytes(KEY_ID_BYTES)
 
 
 class InvalidUnlockKey(InvalidArgument):
-    """The text is not an unlock key, or not the right one. Docker's words."""
+    """The text is not an unlock key, or not the right one. The message is Docker's."""
 
     def __init__(self, hint: str = "") -> None:
         super().__init__(f"{INVALID_KEY}. {hint}" if hint else INVALID_KEY)

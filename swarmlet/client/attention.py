@@ -76,7 +76,7 @@ def announce() -> None:
 
 
 def _collected() -> dict[Notice, bool] | None:
-    """The notices of the open block, each with whether it was announced."""
+    """Returns the notices collected so far, each with whether it was already printed."""
     context = click.get_current_context(silent=True)
     return context.meta.get(__name__) if context else None
 

@@ -20,7 +20,7 @@ _REMOVED = "-"
 
 
 class Learned:
-    """What a context knows of its swarm."""
+    """The swarm's details that a context has learned and cached, such as its managers."""
 
     def __init__(
         self, cluster_id: str = "", managers: Mapping[str, str] | None = None, removed: Sequence[str] = ()

@@ -40,7 +40,7 @@ log = structlog.get_logger(__name__)
 
 
 class StopSignals:
-    """The signals that end a daemon. Make it on the running loop."""
+    """Handles the signals that stop the daemon. Create it on the running event loop."""
 
     def __init__(self) -> None:
         self.received = asyncio.Event()

@@ -336,7 +336,7 @@ class SwarmNode:
 
     @property
     def _cut_off_seconds(self) -> float:
-        """For how long no manager has answered this node as its leader; 0 while one does."""
+        """Returns for how long this node has had no session with a leader; 0 while it has one."""
         # A node that is not ready has no session, even if there is a leader.
         return 0.0 if self.agent.why_not_ready or self.error else self.agent.cut_off_seconds
 
@@ -574,7 +574,7 @@ class SwarmNode:
             self._spawn(self._join_group(manager), "join")
 
     def remember(self, membership: Membership) -> None:
-        """Replaces the membership, and saves it soon."""
+        """Replaces the node's membership record, and schedules saving it to disk."""
         self.membership = membership
         self._is_unsaved.set()
 

@@ -25,7 +25,7 @@ _ROLE = Flag("string", Choice("role", "viewer", "operator"))
 
 
 class _Dashboard(Group):
-    """Runs `open` if no other command is named."""
+    """The `dashboard` command group, which runs `open` if no subcommand is named."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         is_help = args[:1] in (["-h"], ["--help"])

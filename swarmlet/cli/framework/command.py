@@ -436,7 +436,7 @@ class Group(click.Group):
 
 
 class Root(Group):
-    """The whole CLI: prints errors and ends with Docker's exit codes."""
+    """The root command group: prints errors, and exits with Docker's exit codes."""
 
     before_command: Callable[[], object] = staticmethod(lambda: None)
     """Called once the command line is parsed: from then on the command handles Ctrl-C."""

@@ -1,4 +1,4 @@
-"""Flags that several commands have in the same form."""
+"""Flags that several commands share."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ HEADER_FUNCTIONS: Functions = {
 
 
 class Row(Fields):
-    """A line's values, and methods that JSON output leaves out."""
+    """One table row's values for `--format` templates, with methods that JSON output omits."""
 
     def __init__(self, row: Mapping[str, Any]) -> None:
         public_keys = (key for key in sorted(row) if key[0].isupper() and not isinstance(row[key], Method))

@@ -53,7 +53,7 @@ def display_for(*, quiet: bool) -> Display:
 
 
 class PlainDisplay(Display):
-    """For logs and pipes: every line once, bars never, as Docker does."""
+    """A progress display for logs and pipes: prints each line once and no bars, as Docker does."""
 
     def __init__(self, out: TextIO) -> None:
         super().__init__()

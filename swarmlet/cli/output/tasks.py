@@ -41,7 +41,7 @@ _NANO = 1_000_000_000
 
 
 class Names(NamedTuple):
-    """Names by id; an unknown id stays as it is."""
+    """The names of nodes and services by id. An unknown id is shown unchanged."""
 
     nodes: Mapping[str, str] = {}
     services: Mapping[str, str] = {}

@@ -122,7 +122,7 @@ def _drawing_many(display: Display) -> Callable[[PendingService], None]:
 
 
 class OneService:
-    """The lines of a command that waits for one service."""
+    """Draws the progress lines of a command that waits for a single service."""
 
     def __init__(self, display: Display) -> None:
         self._display = display

@@ -119,7 +119,7 @@ class PendingService:
 
     @property
     def is_ready_for_dependents(self) -> bool:
-        """Whether services that depend on it may start: its tasks are healthy, or complete if it is a job."""
+        """Whether dependent services may start: this one's tasks are healthy, or complete for a job."""
         return self.outlook is not None and self.convergence.lets_dependents_start(self.outlook)
 
 

@@ -36,7 +36,7 @@ def wait_timeout_flag(function: Decorated) -> Decorated:
 
 @contextmanager
 def may_be_left(see: str) -> Iterator[None]:
-    """Makes Ctrl-C in the block stop only the waiting. `see` is the command that shows the progress."""
+    """Makes Ctrl-C in the block stop only the wait. `see` is the command that shows the progress."""
     try:
         yield
     except KeyboardInterrupt:

@@ -422,7 +422,7 @@ class Manager:
         return await asyncio.to_thread(sign_own, self._identity(), cluster, unapplied, self._now())
 
     def _leader_channel(self, leader: pb.RaftMember) -> grpc.aio.Channel:
-        """Returns the channel to the leader, made again for another leader or a renewed certificate."""
+        """Returns the channel to the leader; opens a new one after a leader change or certificate renewal."""
         desired = (leader.node_id, leader.address, self._identity())
         if self._to_leader is None or self._to_leader[0] != desired:
             if self._to_leader is not None:
@@ -484,7 +484,7 @@ class Manager:
         return await sealed_state(self.store, self.raft, self._now(), passphrase)
 
     def _clock_offset(self, has_followed: bool) -> timedelta:
-        """How far this clock is ahead of the former leader's; only known if that one was followed."""
+        """Returns how far this clock is ahead of the former leader's; known only if `has_followed`."""
         local_node = self.store.view.nodes.get(self.raft.node_id) if has_followed else None
         return timedelta(seconds=local_node.status.clock_offset_seconds if local_node is not None else 0)
 

@@ -197,7 +197,7 @@ class CertificateRenewer:
         return self.identity.root_pem != join_certificates(split_certificates(self._desired_roots))
 
     def _has_other_issuer(self) -> bool:
-        """Whether the certificate was signed by another key than the one that the leader wants."""
+        """Whether the node's certificate was signed by another key than the leader's current issuer."""
         return bool(self._desired_issuer) and self.identity.issuer_public_key != self._desired_issuer
 
     async def _update_roots(self) -> None:

@@ -148,7 +148,7 @@ class StateDir:
             replace_file(self.path / "node.json", [json.dumps(asdict(membership), indent=1).encode()])
 
     def update_membership(self, membership: Membership) -> None:
-        """Saves the membership if there is one. Its first file says that the node has entered the swarm."""
+        """Updates the membership file, but never creates it: that marks the node's entry into a swarm."""
         if (self.path / "node.json").exists():
             self.save_membership(membership)
 

@@ -104,7 +104,7 @@ class ManagerKeys:
 
     @property
     def locks(self) -> bool:
-        """Whether the keys can only be opened with the unlock key after a restart."""
+        """Whether the keys are sealed, so that a restarted manager needs the unlock key."""
         return bool(self._unlock_key)
 
     def has_unlock_key(self, unlock_key: bytes) -> bool:

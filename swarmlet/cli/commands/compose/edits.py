@@ -58,7 +58,7 @@ class _Edits:
     """The local files that differ, by service key."""
 
     def names(self, keys: Collection[str]) -> str:
-        """Lists the first files that differ for these services."""
+        """Lists the names of the first few files that differ for the services `keys`."""
         names = sorted({os.path.relpath(path, self.directory) for key in keys for path in self.paths[key]})
         return listed(names[:10], len(names))
 

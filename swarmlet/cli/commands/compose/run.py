@@ -283,7 +283,7 @@ def _start_stopped(client: Client, keys: Sequence[str], flags: Mapping[str, Any]
 
 
 def _is_awaited(service: pb.Service) -> bool:
-    """Whether the service is stopped, or has yet to come up."""
+    """Whether the deployed service is stopped or not up yet, so that a one-off task must wait."""
     status, mode = service.service_status, service.spec.mode
     is_starting = status.desired_tasks and not (status.running_tasks or status.completed_tasks)
     return not is_job(mode) and bool(mode.replicated.stopped_replicas or is_starting)

@@ -176,7 +176,7 @@ def warn_of_stale_files(client: Client, specs: Sequence[pb.ServiceSpec], transla
 
 
 class Swarm(NamedTuple):
-    """What the translation of a project depends on."""
+    """The cluster state on which the translation of a Compose project depends."""
 
     services: Sequence[pb.Service]
     """The project's deployed services."""

@@ -117,7 +117,7 @@ def _remove_last_services(client: Client, stack: str, networks: Sequence[pb.Netw
 
 
 def _remove_secrets_and_configs(client: Client, stack: str, kept_ids: AbstractSet[str]) -> bool:
-    """Removes those that no other stack shares, except `kept_ids`. Returns whether that has succeeded."""
+    """Removes the stack's secrets and configs, except shared ones and `kept_ids`. Returns success."""
     payloads = [payload for payload in _secrets_and_configs(client, stack) if payload.id not in kept_ids]
     users: dict[tuple[str, str], str] = {}
     for service in client.find(pb.Service) if payloads else ():

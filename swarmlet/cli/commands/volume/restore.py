@@ -168,7 +168,7 @@ def _load_responses(client: Client, backup: pb.RestoreVolumeRequest, flags: Mapp
 
 
 def _once(client: Client, method: Callable[..., Any], send_request: Callable[[], Any]) -> Responses:
-    """Yields the responses of a call that is not repeated once it has begun."""
+    """Streams a call's responses, and never retries the call once it has begun."""
     has_begun = False
     responses = client.stream(method, send_request, may_repeat=lambda: not has_begun)
     try:
