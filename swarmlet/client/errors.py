@@ -25,7 +25,7 @@ class CannotConnect(CliError):
 
 
 class DaemonError(CliError):
-    """The daemon refused or failed; `code` is gRPC's, and `kind` is that of the `SwarmletError`, if any."""
+    """The daemon refused or failed a request. `code` is gRPC's; `kind` is the `SwarmletError`'s, if any."""
 
     def __init__(self, text: str, code: StatusCode, kind: str = "") -> None:
         super().__init__(f"Error response from daemon: {text}")
@@ -35,7 +35,7 @@ class DaemonError(CliError):
 
 
 class NotFound(DaemonError):
-    """Nothing has that name or id."""
+    """No object has the given name or id."""
 
 
 def fail_with(errors: Sequence[str]) -> None:

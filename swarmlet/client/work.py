@@ -74,7 +74,7 @@ class CommandRecord:
 
     @property
     def left(self) -> list[pb.Work]:
-        """The unfinished records of earlier runs of this kind of command, newest first."""
+        """Returns the unfinished records of earlier runs of this kind of command, newest first."""
         return [
             record for record in unfinished(self._earlier_record.work) if record.spec.kind == self.spec.kind
         ]

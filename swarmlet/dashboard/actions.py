@@ -82,7 +82,7 @@ class ActionRequest:
             raise _Unconfirmed(*warnings)
 
     async def check_losses(self, notes: Iterable[str] = (), **change: Any) -> None:
-        """Has the user confirm the notes, and what the change would lose."""
+        """Asks the user to confirm the notes and the losses that the change would cause."""
         if self.asks_first:
             losses = await read_losses(stacks.cluster_of(self.control), **change)
             self.confirm([*notes, *map(describe_loss, without_explained_outages(losses))])

@@ -29,7 +29,7 @@ SMALL_BODY_BYTES_MAX: Final = 16 * 1024
 
 @dataclass(frozen=True)
 class AppState:
-    """What all requests share."""
+    """The application state that all dashboard requests share."""
 
     node: Node
     authenticator: Authenticator
@@ -48,7 +48,7 @@ PARTS: Final = web.AppKey("parts", AppState)
 
 
 async def access_of(request: web.Request) -> pb.AccessToken:
-    """The user's permissions. Raises Unauthenticated."""
+    """Returns the logged-in user's permissions. Raises Unauthenticated."""
     access = await request.app[PARTS].authenticator.authenticate(credential_of(request))
     if access is None:
         raise Unauthenticated(REFUSED)

@@ -32,7 +32,7 @@ def registry_auth(request: web.Request) -> bytes:
 
 
 def pins_itself(request: web.Request) -> bool:
-    """Whether it is up to the client to look up an image's digest. Docker does it only for very old ones."""
+    """Whether the client resolves image digests itself. Docker does so only for very old clients."""
     return version_of(request) >= _CLIENTS_PIN_SINCE
 
 

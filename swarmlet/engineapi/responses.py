@@ -63,12 +63,12 @@ def for_docker(text: str) -> str:
 
 
 def done(status: int = 200) -> web.Response:
-    """The empty answer to a successful change."""
+    """Returns the empty response to a successful change."""
     return web.Response(status=status)
 
 
 class ClosedResponse(web.StreamResponse):
-    """Sends nothing and closes the connection."""
+    """An HTTP response that sends nothing and closes the connection."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -44,7 +44,7 @@ LAST_HOLD_SECONDS: Final = 30.0
 
 @dataclass
 class ClientView:
-    """The state of a service that a display has seen, on its connection."""
+    """The state of a service that Docker's progress display has last seen on one connection."""
 
     version: int = -1
     """The highest version index of the service and its tasks."""

@@ -20,7 +20,7 @@ _VERSION = re.compile(r"([0-9]{1,4})\.([0-9]{1,4})")
 
 
 def bare_path(path: str) -> str:
-    """The path without the version."""
+    """Returns the request path without its API version prefix."""
     return _PREFIX.sub("", path, count=1)
 
 

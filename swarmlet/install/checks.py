@@ -39,7 +39,7 @@ _AS_PROCESSES = f"to run tasks as processes instead, add --runtime=process to {S
 
 @dataclass(frozen=True)
 class Engine:
-    """What the checks found; the defaults stand for a host without an engine."""
+    """The results of checking the host's Docker Engine; the defaults mean that it has none."""
 
     info: Mapping[str, Any] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)

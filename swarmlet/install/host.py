@@ -105,6 +105,6 @@ def succeeds(*command: str) -> bool:
 
 
 def answers(path: Path) -> bool:
-    """Whether anything listens at that socket."""
+    """Whether a process listens on the Unix socket at `path`."""
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(path)) == 0

@@ -127,7 +127,7 @@ class Systemd:
 
 
 class InitScripts:
-    """The same methods as `Systemd`, for Debian's System V init."""
+    """Installs and controls the daemon's service under Debian's System V init, like `Systemd`."""
 
     paths: Final = (_SCRIPTS / "swarmlet-sockets", _SCRIPTS / "swarmlet")
     log: Final = "tail /var/log/swarmlet.log"

@@ -176,7 +176,7 @@ def _required(requirements: Iterable[str], seen_names: set[str]) -> Iterator[met
 
 
 def _name_of(requirement: str) -> str:
-    """The package's name, normalized."""
+    """Returns the normalized package name in a requirement."""
     return re.sub(r"[_.]", "-", re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower())
 
 

@@ -336,7 +336,7 @@ class SwarmNode:
 
     @property
     def _cut_off_seconds(self) -> float:
-        """Returns for how long this node has had no session with a leader; 0 while it has one."""
+        """Returns for how long this node has lacked a leader; 0 if connected, not ready or failed."""
         # A node that is not ready has no session, even if there is a leader.
         return 0.0 if self.agent.why_not_ready or self.error else self.agent.cut_off_seconds
 

@@ -53,7 +53,7 @@ def is_shared(destination: Destination) -> bool:
 
 
 class Login:
-    """Opens the shared connection. Only here may ssh prompt the user."""
+    """An ssh login that opens the shared connection. The only step at which ssh may prompt the user."""
 
     def __init__(self, destination: Destination, *, is_interactive: bool = True) -> None:
         """Starts ssh. Raises SshFailed."""

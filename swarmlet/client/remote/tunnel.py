@@ -49,7 +49,7 @@ class Tunnel:
 
     @property
     def link(self) -> str:
-        """The newest link that logs in, through the tunnel."""
+        """Returns the newest dashboard login link that leads through the tunnel."""
         port = self._listener.getsockname()[1]
         return urlsplit(self.response.url)._replace(netloc=f"127.0.0.1:{port}").geturl()
 

@@ -283,7 +283,7 @@ def _start_stopped(client: Client, keys: Sequence[str], flags: Mapping[str, Any]
 
 
 def _is_awaited(service: pb.Service) -> bool:
-    """Whether the deployed service is stopped or not up yet, so that a one-off task must wait."""
+    """Whether the service is no job, and is stopped or has no running task yet."""
     status, mode = service.service_status, service.spec.mode
     is_starting = status.desired_tasks and not (status.running_tasks or status.completed_tasks)
     return not is_job(mode) and bool(mode.replicated.stopped_replicas or is_starting)
