@@ -89,7 +89,7 @@ class Warnings:
             attention.add([notice._replace(is_destructive=True)])
 
     def give(self, texts: Iterable[str], *, asks: bool) -> None:
-        """Prints the warnings. With `asks`, prompts for confirmation, and raises CliError if declined."""
+        """Prints the warnings. With `asks`, prompts at a terminal, and raises CliError if declined."""
         texts = list(dict.fromkeys(texts))
         attention.warn_first(texts, "WARNING: ")
         if asks and self.can_ask and not click.confirm("Are you sure you want to continue?", err=True):

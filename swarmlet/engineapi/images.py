@@ -32,7 +32,7 @@ def registry_auth(request: web.Request) -> bytes:
 
 
 def pins_itself(request: web.Request) -> bool:
-    """Whether the client resolves image digests itself. Docker does so only for very old clients."""
+    """Whether the client resolves image digests itself. Docker's daemon does it only for very old ones."""
     return version_of(request) >= _CLIENTS_PIN_SINCE
 
 

@@ -1,4 +1,4 @@
-"""Ends this node's side of the TCP connections whose other end is gone, without waiting for a write.
+"""Ends local TCP connections whose peer is gone, before their next write. A "tickle" is a SYN probe.
 
     a socket in a container or a router    is destroyed
     a client of a published port           is tickled once no balancer has its task, and so gets a reset
