@@ -35,7 +35,7 @@ def violations_of(*acts):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_drawn_history_passes(seed):
+def test_a_randomly_generated_data_history_passes_its_checks(seed):
     assert play(data_schedule(seed)).violations == []
 
 
@@ -74,7 +74,7 @@ def test_a_drawn_history_passes(seed):
         ),
     ],
 )
-def test_a_history_fails_its_check_with_a_fault_and_none_without_it(fault, acts, check):
+def test_a_history_check_fails_only_when_a_fault_is_injected(fault, acts, check):
     with fault:
         assert check in violations_of(*acts)
     assert not violations_of(*acts)

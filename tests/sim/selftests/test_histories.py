@@ -58,7 +58,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("mutant", FAULTS)
-def test_a_history_fails_its_check_with_each_mutant_and_none_without_it(mutant):
+def test_a_history_check_fails_only_when_a_mutant_is_applied(mutant):
     schedule, check = FAULTS[mutant]
 
     with broken([mutant.__name__]):

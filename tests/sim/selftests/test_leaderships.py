@@ -40,7 +40,7 @@ def lead_for_a_moment(core: Core, term: int) -> None:
     core._become_follower(term, None)
 
 
-def test_a_second_leader_of_a_term_is_reported_however_short_it_leads() -> None:
+def test_a_second_leader_in_one_term_is_reported_however_briefly_it_leads() -> None:
     async def usurp(world: ClusterWorld, leader: SimManager) -> None:
         other = next(manager for manager in world.managers() if manager is not leader)
 

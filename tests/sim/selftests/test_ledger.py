@@ -16,7 +16,7 @@ def assert_finds_two_writers(user):
 
 
 @story(database, mount="/srv/db")
-async def test_an_overlap_is_allowed_until_the_service_stops_first_again(user):
+async def test_the_ledger_allows_overlapping_tasks_until_the_service_is_stop_first_again(user):
     await user.up("--allow-data-loss", order="start-first")
     await user.up(image="db:2")
     assert user.ledger.losses == ["shop_db.1 has started beside its predecessor"]

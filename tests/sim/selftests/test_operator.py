@@ -61,7 +61,7 @@ def schedule_of(commands, **world):
 
 
 @pytest.mark.parametrize(("mutant", "commands", "found"), FAULTS, ids=[each[0].__name__ for each in FAULTS])
-def test_the_operator_finds_a_violation_with_each_mutant_and_none_without_it(mutant, commands, found):
+def test_the_simulated_operator_finds_a_violation_only_when_a_mutant_is_applied(mutant, commands, found):
     schedule = schedule_of(commands)
 
     with broken([mutant.__name__]):
@@ -72,7 +72,7 @@ def test_the_operator_finds_a_violation_with_each_mutant_and_none_without_it(mut
     assert not sound.violations, "\n".join(sound.story)
 
 
-def test_the_operator_finds_a_renamed_database_beside_its_orphan():
+def test_the_simulated_operator_detects_a_renamed_database_running_beside_its_orphan():
     commands = [("start", {"mount": "./site", "has_files": True}), ("up_with", {"flags": [], "name": "pg"})]
     schedule = replace(schedule_of(commands, workers=2), kind="project")
 

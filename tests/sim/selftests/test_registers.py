@@ -39,7 +39,7 @@ def test_a_refused_update_of_the_current_version_is_not_linearizable() -> None:
     assert not is_linearizable([created, use("update", 2, 3, Response.REFUSED, expects=A, value="b")])
 
 
-def test_a_write_of_unknown_outcome_may_be_done_late_or_never() -> None:
+def test_a_write_of_unknown_outcome_may_take_effect_late_or_never() -> None:
     uses = [use("create", 0, 1, value="a"), use("update", 2, 3, Response.UNKNOWN, expects=A, value="b")]
 
     assert is_linearizable([*uses, use("read", 4, 5, saw=A), use("read", 6, 7, saw=B)])

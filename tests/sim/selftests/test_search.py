@@ -67,13 +67,13 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
         *(pytest.param(*seeds, marks=pytest.mark.slow) for seeds in MORE_SEEDS),
     ],
 )
-def test_known_schedules_violate_nothing(kind: str, seeds: str) -> None:
+def test_known_fault_schedules_violate_no_invariant(kind: str, seeds: str) -> None:
     known = search("--kind", kind, "--seeds", seeds, "--jobs", "2")
 
     assert known.returncode == 0, known.stdout + known.stderr
 
 
-def test_a_violation_comes_with_a_smaller_schedule_that_violates_the_same(tmp_path: Path) -> None:
+def test_a_violation_is_reported_with_a_shrunk_schedule_that_reproduces_it(tmp_path: Path) -> None:
     broken = ("--without", "callers_told_that_it_was_not_done")
 
     found = search(

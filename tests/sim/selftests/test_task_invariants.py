@@ -54,7 +54,7 @@ async def cut_off(stage, service_id):
         ("host_port", {"host_port": 8000}, "lacks host ports"),
     ],
 )
-def test_a_missing_filter_is_found(monkeypatch, reason, settings, found):
+def test_the_checker_detects_a_disabled_scheduler_filter(monkeypatch, reason, settings, found):
     others = [each for each in FILTERS if each.reason != reason]
     monkeypatch.setattr(Pipeline.__init__, "__defaults__", (others,))
     monkeypatch.setattr(scheduler, "FILTERS", others)
@@ -71,13 +71,15 @@ def test_a_missing_filter_is_found(monkeypatch, reason, settings, found):
         (False, {"parallelism": 1, "order": pb.UPDATE_ORDER_START_FIRST}, "slot run"),
     ],
 )
-def test_an_update_that_ignores_its_parallelism_or_order_is_found(monkeypatch, start_first, used, found):
+def test_the_checker_detects_an_update_that_ignores_its_parallelism_or_order(
+    monkeypatch, start_first, used, found
+):
     monkeypatch.setattr(context, "update_config_of", lambda *_: pb.UpdateConfig(**used))
 
     assert found in violations(a_spec("web", 3, start_first=start_first), update)
 
 
-def test_a_second_writer_is_found(monkeypatch):
+def test_the_checker_detects_a_second_writer(monkeypatch):
     monkeypatch.setattr(predecessors, "exclude_each_other", lambda *_: False)
 
     assert "two writers" in violations(a_spec("db", volume="data", is_pinned=True, start_first=True), update)
@@ -91,13 +93,13 @@ def test_a_second_writer_is_found(monkeypatch):
         ({"volume": "data"}, "with data runs twice"),
     ],
 )
-def test_an_early_stand_in_is_found(monkeypatch, settings, found):
+def test_the_checker_detects_a_premature_stand_in_task(monkeypatch, settings, found):
     monkeypatch.setattr(stand_ins, "why_no_stand_in", lambda *_: "")
 
     assert found in violations(a_spec("one", constraints=ON_WORKERS, **settings), cut_off)
 
 
-def test_a_held_update_that_continues_by_itself_is_found(monkeypatch):
+def test_the_checker_detects_a_held_update_that_continues_by_itself(monkeypatch):
     async def hold_and_forget(stage, service_id):
         await update(stage, service_id)
         await stage.until(lambda: stage.service(service_id).update_status.state == pb.UPDATE_STATE_HELD)

@@ -26,7 +26,7 @@ def test_every_writing_operation_is_either_covered_or_listed_with_a_reason():
 
 
 @pytest.mark.parametrize("seed", range(len(TOPICS)), ids=TOPICS)
-def test_drawn_commands_act_as_in_a_serial_order(seed):
+def test_random_concurrent_commands_are_serializable(seed):
     assert play(transaction_schedule(seed)).violations == []
 
 
@@ -38,7 +38,7 @@ def test_drawn_commands_act_as_in_a_serial_order(seed):
     ],
     ids=["no isolation", "cancelled writes are forgotten"],
 )
-def test_a_fault_of_the_store_is_noticed(fault, first):
+def test_the_transaction_check_detects_a_fault_injected_into_the_store(fault, first):
     steps = (
         Step(0.0, "command", {"name": "publish 8001", "via": "m0", **first}),
         Step(0.08, "command", {"name": "publish 8001 too", "via": "m1"}),
@@ -50,7 +50,7 @@ def test_a_fault_of_the_store_is_noticed(fault, first):
     assert play(schedule).violations == []
 
 
-def test_a_command_that_hangs_behind_another_is_noticed():
+def test_the_transaction_check_detects_a_command_blocked_by_another():
     steps = (
         Step(0.0, "command", {"name": "publish 8001", "via": "m0"}),
         Step(0.08, "command", {"name": "publish 8001 too", "via": "m1"}),

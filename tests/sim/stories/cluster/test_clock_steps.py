@@ -100,7 +100,7 @@ async def test_a_clock_step_does_not_change_the_monitor_time_of_an_update(s: Ste
 
 
 @story(stepping, {"seconds": -600})
-async def test_a_task_that_was_made_after_the_step_can_fail_the_update(s: Stepping) -> None:
+async def test_a_task_created_after_a_clock_step_can_fail_the_update(s: Stepping) -> None:
     service_id = await s.stage.create(a_spec("web", 2, delay_seconds=10.0, monitor_seconds=30.0))
     await s.update(service_id)
 
@@ -128,7 +128,9 @@ async def test_a_clock_step_does_not_change_the_canary_wait(s: Stepping) -> None
 
 
 @story(on_workers, {"seconds": 5}, {"seconds": -5})
-async def test_a_new_secret_reaches_all_replicas_of_an_update_held_since_before_a_step(operator) -> None:
+async def test_a_new_secret_reaches_all_replicas_of_an_update_held_since_before_a_clock_step(
+    operator,
+) -> None:
     await run_all(
         operator,
         "secret create key FILE",
@@ -211,7 +213,7 @@ async def test_a_clock_step_does_not_shorten_the_return_window_of_a_lost_node(s:
 
 
 @story(stepping, {"seconds": -86400})
-async def test_a_slots_history_keeps_its_order(s: Stepping) -> None:
+async def test_a_clock_step_does_not_reorder_the_task_history_of_a_slot(s: Stepping) -> None:
     stage = s.stage
     service_id = await stage.create(a_spec("web"))
     ran = [stage.running(service_id)[0].id]
@@ -248,7 +250,7 @@ def offsets(stage: Scenario) -> set[int]:
 
 
 @story(stepping, {"seconds": 600})
-async def test_no_node_has_a_clock_offset_after_a_step_that_the_leader_was_slow_to_store(s: Stepping) -> None:
+async def test_no_node_has_a_clock_offset_after_a_clock_step_that_the_leader_stored_late(s: Stepping) -> None:
     with mock.patch.object(leader_clock, "PAUSE_SECONDS", 20.0):
         await s.step()
         await asyncio.sleep(30.0)

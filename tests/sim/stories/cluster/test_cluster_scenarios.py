@@ -25,7 +25,7 @@ async def test_an_update_continues_under_a_new_leader(stage: Scenario) -> None:
 
 
 @story(workers=2)
-async def test_agents_find_the_next_leader_while_the_disk_of_the_last_one_hangs(stage: Scenario) -> None:
+async def test_agents_find_the_new_leader_while_the_old_leaders_disk_hangs(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6))
     hanging = stage.leader()
 
@@ -53,7 +53,7 @@ async def test_updates_complete_on_busy_machines(stage: Scenario) -> None:
 
 
 @story()
-async def test_a_clock_that_goes_back_holds_up_neither_updates_nor_restarts(stage: Scenario) -> None:
+async def test_a_backward_clock_step_delays_neither_updates_nor_restarts(stage: Scenario) -> None:
     stage.world.jump(stage.leader(), timedelta(hours=10))
     service_id = await stage.create(
         a_spec("web", 3, port=0, delay_seconds=1.0, monitor_seconds=2.0, restart_seconds=2.0)
@@ -77,7 +77,7 @@ async def test_an_update_continues_under_a_leader_whose_clock_is_behind(stage: S
 
 
 @story(workers=2)
-async def test_no_update_begins_before_its_delay_is_over_because_the_leader_changed(stage: Scenario) -> None:
+async def test_a_leader_change_does_not_shorten_the_update_delay(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, delay_seconds=15.0, constraints=("node.role==worker",)))
     await stage.update(service_id, image="ok:2")
     await asyncio.sleep(2.0)
@@ -191,7 +191,7 @@ async def test_agents_leave_a_leader_that_has_lost_its_quorum(stage: Scenario) -
 
 
 @story(workers=2)
-async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_returns_late(
+async def test_a_partitioned_node_has_its_tasks_replaced_and_stops_them_when_it_returns_late(
     stage: Scenario,
 ) -> None:
     service_id = await stage.create(a_spec("web", 5, port=0))
@@ -223,7 +223,7 @@ async def test_a_single_manager_replaces_no_task_when_it_briefly_loses_all_worke
 
 
 @story(managers=1, workers=2)
-async def test_workers_that_are_lost_together_are_down_after_half_a_minute(stage: Scenario) -> None:
+async def test_workers_lost_at_the_same_time_are_marked_down_after_30_seconds(stage: Scenario) -> None:
     await stage.create(a_spec("web", 6))
 
     for name in ("w0", "w1"):
@@ -233,7 +233,9 @@ async def test_workers_that_are_lost_together_are_down_after_half_a_minute(stage
 
 
 @story(managers=1, workers=2)
-async def test_a_worker_that_stays_silent_is_down_soon_after_the_others_are_back(stage: Scenario) -> None:
+async def test_a_worker_that_stays_unreachable_is_marked_down_soon_after_the_others_reconnect(
+    stage: Scenario,
+) -> None:
     await stage.create(a_spec("web", 6))
     stage.world.cut_off("m0", ["w0", "w1"])
     await asyncio.sleep(4.0)
@@ -244,7 +246,9 @@ async def test_a_worker_that_stays_silent_is_down_soon_after_the_others_are_back
 
 
 @story(workers=1)
-async def test_stand_ins_stay_when_a_host_returns_from_a_reboot(stage: Scenario) -> None:
+async def test_replacement_tasks_keep_running_when_the_original_host_returns_from_a_reboot(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0))
     stage.world.crash("w0", power=True)
     await stage.until(lambda: len(stage.running(service_id)) == 4 and not stage.tasks_on("w0"))

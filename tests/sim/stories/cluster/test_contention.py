@@ -89,7 +89,7 @@ async def start_tasks_beside_commands(stage, count):
 
 
 @story(cluster, workers=1)
-async def test_creations_that_take_turns_for_their_routes_delay_no_other_write(stage):
+async def test_a_burst_of_service_creations_with_routes_delays_no_other_write(stage):
     world, leader = stage.world, stage.world.leader()
     for name in world.manager_names:
         world.slow_disk(name, SYNC_SECONDS, share_min=0.5)
@@ -155,7 +155,7 @@ def served_ports(operator):
 
 
 @story(port_accepted_twice)
-async def test_the_holder_of_a_port_keeps_it_and_can_be_changed(operator):
+async def test_the_service_that_owns_a_contested_port_keeps_it_and_can_be_updated(operator):
     assert served_ports(operator) == {"holder": [8080], "moved": [8081]}
 
     for command in (
@@ -170,7 +170,7 @@ async def test_the_holder_of_a_port_keeps_it_and_can_be_changed(operator):
 
 
 @story(port_accepted_twice)
-async def test_status_names_the_services_without_the_port_until_its_advice_is_followed(operator):
+async def test_status_lists_services_that_lost_a_contested_port_until_its_advice_is_followed(operator):
     screen = (await operator.run("status")).stdout
 
     assert "new cannot publish port 8080/tcp" in screen and "moved cannot publish port 8080/tcp" in screen

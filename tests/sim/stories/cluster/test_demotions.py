@@ -46,7 +46,7 @@ async def test_a_demotion_stays_postponed_when_the_leader_restarts(setting):
 
 
 @story(one_manager_lost, managers=4)
-async def test_the_second_demotion_of_one_command_is_refused(setting):
+async def test_demoting_two_managers_in_one_command_is_refused_for_loss_of_quorum(setting):
     _, terminal, (leader, staying, other) = setting
 
     result = await terminal.run(staying, ["node", "demote", leader, other])

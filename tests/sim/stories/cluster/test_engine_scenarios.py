@@ -37,7 +37,9 @@ async def until_replaced(stage: Scenario, service_id: str, name: str) -> list[st
 
 
 @story(workers=1)
-async def test_a_node_stays_down_while_its_engine_starts_and_the_stand_in_stays(stage: Scenario) -> None:
+async def test_a_node_stays_down_while_its_engine_starts_and_its_replacement_task_keeps_running(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0))
     engine = stage.world.hosts["w0"].engine
     engine.kill()
@@ -71,7 +73,7 @@ async def test_a_task_returns_from_a_partition_only_when_its_engine_has_answered
 
 
 @story(new_engine=VolumeEngine)
-async def test_a_pinned_task_says_why_it_waits_for_a_node_that_is_back(stage: Scenario) -> None:
+async def test_a_pinned_task_reports_why_it_is_pending_after_its_node_has_returned(stage: Scenario) -> None:
     service_id = await stage.create(a_database())
     (task,) = stage.running(service_id)
     engine, others = stage.world.hosts[task.node_id].engine, set(stage.world.hosts) - {task.node_id}

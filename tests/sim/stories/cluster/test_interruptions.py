@@ -142,7 +142,7 @@ WITHOUT_RECORD = {
 }
 
 
-def test_every_command_is_covered_or_known_to_need_no_record():
+def test_every_command_has_an_interruption_test_or_is_listed_as_needing_no_command_record():
     infos = command_infos()
     commands = {each.path for each in infos} - {each.above for each in infos}
     single = {f"{group} {name}".strip() for group, names in ONE_STEP.items() for name in names.split()}

@@ -41,7 +41,7 @@ async def assert_nothing_moves(stage: Scenario, service_id: str, name: str, seco
 
 
 @story(**SMALL)
-async def test_a_worker_that_reaches_only_the_followers_is_relayed_until_the_cut_heals(
+async def test_a_worker_that_reaches_only_the_followers_is_relayed_until_the_partition_heals(
     stage: Scenario,
 ) -> None:
     service_id = await stage.create(a_spec("web", 5, port=0))
@@ -174,7 +174,7 @@ async def test_after_a_short_partition_a_worker_reconnects_directly_to_the_leade
 
 
 @story(**SMALL)
-async def test_a_follower_without_a_link_to_the_leader_stays_ready_and_reports_the_cut(
+async def test_a_follower_without_a_link_to_the_leader_stays_ready_and_reports_the_partition(
     stage: Scenario,
 ) -> None:
     service_id = await stage.create(a_spec("web", 5))
@@ -201,7 +201,7 @@ async def test_a_follower_without_a_link_to_the_leader_stays_ready_and_reports_t
 
 
 @story(managers=5, **SMALL)
-async def test_a_follower_that_reaches_only_one_other_reports_no_lost_majority(stage: Scenario) -> None:
+async def test_a_follower_that_reaches_only_one_other_manager_reports_no_lost_quorum(stage: Scenario) -> None:
     apart, _, *rest = stage.followers()
     manager = manager_on(stage.world, apart)
 

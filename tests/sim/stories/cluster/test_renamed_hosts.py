@@ -32,7 +32,7 @@ async def rename(operator, host, name):
 
 
 @story(swarm)
-async def test_constraints_find_a_renamed_node_until_another_takes_its_name(operator):
+async def test_constraints_match_a_renamed_node_until_another_node_takes_its_name(operator):
     data = "--pin-volumes --mount source=data,target=/data"
     await operator.run(f"{CREATE} --name db --constraint node.id==w0 {data} ok:1")
     before = running(operator)
@@ -59,7 +59,7 @@ async def test_a_hostname_change_during_a_daemon_restart_stops_no_task(operator)
 
 
 @story(swarm)
-async def test_templates_of_new_tasks_get_the_new_name(operator):
+async def test_templates_of_new_tasks_get_the_new_hostname(operator):
     engine = operator.world.hosts["w0"].engine
     await rename(operator, "w0", "db1")
 

@@ -85,7 +85,7 @@ async def hostnames(operator):
 
 
 @story(swarm)
-async def test_a_reboot_stops_when_an_earlier_one_has_made_room_for_a_database_to_leave_its_data(operator):
+async def test_a_multi_node_reboot_stops_before_an_unpinned_database_would_move_off_its_data(operator):
     flags = "--constraint node.role==worker --mount source=data,target=/data"
     await create_on(operator, "w1", f"db --reserve-memory 5G {flags}")
     await create_on(operator, "w0", "web --reserve-memory 4G")
@@ -109,7 +109,7 @@ BROKEN = {
 
 
 @story(swarm, *({"name": name} for name in BROKEN))
-async def test_a_server_stays_while_its_service_does_not_run_elsewhere(operator):
+async def test_a_server_is_not_removed_while_its_service_does_not_run_elsewhere(operator):
     await create_on(operator, "w0", "web")
     operator.world.hosts["w1"].engine.behaviour = lambda _: BROKEN[operator.case.name]
 
@@ -121,7 +121,7 @@ async def test_a_server_stays_while_its_service_does_not_run_elsewhere(operator)
 @story(
     swarm, {"remedy": "node update --availability active w0"}, {"remedy": "node rm --uninstall --force w0"}
 )
-async def test_both_remedies_for_a_failed_removal_work(operator):
+async def test_both_remedies_for_a_failed_server_removal_work(operator):
     await create_on(operator, "w0", "web")
     operator.world.hosts["w1"].engine.behaviour = lambda _: BROKEN["no image"]
     assert "No such image" in (await operator.run("node rm --uninstall --wait-timeout 20s w0")).stderr
@@ -236,7 +236,7 @@ async def test_a_rolling_restart_waits_until_a_slow_starter_listens(operator):
 
 
 @story(swarm)
-async def test_a_server_stays_while_its_service_does_not_listen_elsewhere(operator):
+async def test_a_server_is_not_removed_while_its_service_does_not_listen_elsewhere(operator):
     async with listening_after(operator.world, {"w0": 0, "w1": 9999}.get) as counts:
         await create_on(operator, "w0", "web -p 8000:80")
 
@@ -251,7 +251,7 @@ def set_behaviour(operator, behaviour, *names):
 
 
 @story(swarm, *({"state": state} for state in ("paused", "rolling", "migrating", "crashed once")))
-async def test_a_reboot_stops_at_the_first_broken_node_in_any_state_of_the_service(operator):
+async def test_a_rolling_reboot_stops_at_the_first_node_that_breaks_a_service_in_any_state(operator):
     await given(operator, f"{PAIR} ok:1")
     update = "service update -d --no-resolve-image"
     match operator.case.state:
@@ -303,7 +303,7 @@ async def test_a_rolling_restart_does_not_wait_for_a_service_that_was_in_a_crash
 
 
 @story(swarm)
-async def test_a_reboot_spares_the_last_replica_beside_one_between_two_crashes(operator):
+async def test_a_reboot_spares_the_last_healthy_replica_while_the_other_is_in_a_crash_loop(operator):
     set_behaviour(operator, Behaviour(run_seconds=20, exit_code=1), "w0")
     await given(operator, f"{PAIR} ok:1")
     await asyncio.sleep(50)
@@ -320,7 +320,7 @@ async def test_a_reboot_spares_the_last_replica_beside_one_between_two_crashes(o
     {"seconds": 40, "exit_code": 1, "status": 1},
     {"seconds": 2, "exit_code": 0, "status": 1},
 )
-async def test_a_reboot_does_not_take_a_worker_between_two_runs_for_broken(operator):
+async def test_a_reboot_does_not_treat_a_periodic_worker_between_two_runs_as_broken(operator):
     case = operator.case
     set_behaviour(operator, Behaviour(run_seconds=case.seconds, exit_code=case.exit_code), "w0")
     await given(operator, f"{PAIR} ok:1")
@@ -333,7 +333,7 @@ async def test_a_reboot_does_not_take_a_worker_between_two_runs_for_broken(opera
 
 
 @story(swarm, {"seconds": 0}, {"seconds": 7})
-async def test_reboots_go_on_if_a_worker_exits_just_before_the_turn_of_its_node(operator):
+async def test_a_rolling_reboot_continues_if_a_worker_task_exits_just_before_its_node_reboots(operator):
     set_behaviour(operator, Behaviour(run_seconds=100), "w0")
     await given(operator, f"{PAIR} ok:1")
     assert await operator.world.until(lambda: len(operator.running()) == 1, 120, poll_seconds=0.5)
@@ -359,7 +359,7 @@ async def test_a_server_is_removed_during_a_slow_update(operator):
 
 
 @story(swarm)
-async def test_the_only_server_of_a_service_is_not_drained_under_a_leader_without_the_trial(operator):
+async def test_a_services_only_server_is_not_drained_even_if_the_leader_has_no_outage_check(operator):
     await given(operator, f"{CREATE} web --constraint node.hostname==w0 ok:1")
 
     with (
@@ -382,7 +382,7 @@ async def test_the_server_with_the_only_working_task_is_not_removed(operator):
 
 
 @story(swarm, {"name": "no image"}, {"name": "hangs"})
-async def test_a_repeated_reboot_does_not_take_the_last_replica(operator):
+async def test_a_repeated_reboot_does_not_stop_the_last_working_replica(operator):
     await given(operator, f"{PAIR} ok:1")
     broken = BROKEN[operator.case.name]
 
@@ -470,7 +470,7 @@ async def test_a_reboot_names_tasks_that_will_not_return_and_does_not_wait_for_t
 
 
 @story(swarm, {"away": 70})
-async def test_a_canary_that_has_only_just_got_a_node_again_is_not_promoted(operator):
+async def test_a_canary_that_was_only_just_rescheduled_is_not_promoted(operator):
     await given(
         operator,
         f"{PAIR} --update-canary 1 --update-canary-wait 90s ok:1",
@@ -487,7 +487,7 @@ async def test_a_canary_that_has_only_just_got_a_node_again_is_not_promoted(oper
 
 
 @story(swarm)
-async def test_a_removal_does_not_wait_for_the_next_run_of_a_nightly_command(operator):
+async def test_a_server_removal_does_not_wait_for_the_next_run_of_a_nightly_task(operator):
     set_behaviour(operator, Behaviour(run_seconds=2))
     await create_on(operator, "w0", "dump --restart-delay 24h")
 
@@ -497,7 +497,7 @@ async def test_a_removal_does_not_wait_for_the_next_run_of_a_nightly_command(ope
 
 
 @story(swarm)
-async def test_a_replica_that_recovers_does_not_make_up_for_one_that_the_reboot_has_broken(operator):
+async def test_a_recovered_replica_does_not_offset_one_that_the_reboot_has_broken(operator):
     broken = Behaviour(fail_start="no")
     set_behaviour(operator, broken, "w1")
     await given(operator, f"{CREATE} web --mode global --restart-delay 1s ok:1")
@@ -513,7 +513,7 @@ async def test_a_replica_that_recovers_does_not_make_up_for_one_that_the_reboot_
 
 
 @story(swarm, {"count": 1, "status": 0}, {"count": 2, "status": 1})
-async def test_a_reboot_that_release_0_10_has_begun_awaits_the_number_of_replicas_in_its_label(operator):
+async def test_a_reboot_begun_by_release_0_10_waits_for_the_replica_count_in_its_label(operator):
     set_behaviour(operator, Behaviour(fail_start="no"), "w1")
     await given(operator, f"{CREATE} web --mode global --restart-delay 1s ok:1")
     entry = f"{operator.services()[0].id}:{operator.case.count}"

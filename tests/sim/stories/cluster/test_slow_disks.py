@@ -31,7 +31,7 @@ def down_nodes(stage: Scenario) -> set[str]:
 
 
 @story(workers=2, heartbeat_seconds=0.1, election_seconds=0.5)
-async def test_an_update_completes_and_no_session_is_lost(stage: Scenario) -> None:
+async def test_an_update_on_slow_disks_completes_and_no_agent_session_is_lost(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0, parallelism=2))
     # The leader first moves some sessions to relays.
     await asyncio.sleep(10.0)
@@ -46,7 +46,7 @@ async def test_an_update_completes_and_no_session_is_lost(stage: Scenario) -> No
 
 
 @story(workers=2, heartbeat_seconds=0.1, election_seconds=0.5)
-async def test_an_election_costs_no_other_node_its_tasks(stage: Scenario) -> None:
+async def test_an_election_on_slow_disks_leaves_the_tasks_of_surviving_nodes_running(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 5))
     killed = stage.leader()
     kept = {task.id for task in stage.running(service_id) if task.node_id != killed}

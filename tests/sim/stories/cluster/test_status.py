@@ -80,7 +80,7 @@ async def go_through_incidents(operator):
 
 
 @story(swarm, services=18)
-async def test_status_fits_on_a_screen_after_a_power_cycle_a_lost_node_and_a_drain(operator):
+async def test_status_fits_on_a_screen_after_a_power_cycle_node_loss_and_drain(operator):
     await go_through_incidents(operator)
 
 
@@ -104,7 +104,7 @@ async def test_an_outage_keeps_its_start_time_when_the_lost_node_returns(operato
 
 
 @story(swarm)
-async def test_a_paused_update_is_a_problem_since_its_failure(operator):
+async def test_status_dates_a_paused_update_from_the_time_of_its_failure(operator):
     await operator.run("service create --no-resolve-image --name web --update-monitor 60s -d ok:1")
     await asyncio.sleep(5)
 

@@ -145,7 +145,7 @@ async def test_after_a_power_cut_services_start_in_the_order_of_their_dependenci
 
 
 @story(shop, {"late_seconds": 2}, {"late_seconds": 40})
-async def test_a_database_does_not_count_as_running_before_its_node_has_said_so(shop):
+async def test_a_database_counts_as_running_only_once_its_node_has_reported_it(shop):
     await shop.deploy("==w0", web=app("db", on="==m0"))
     await shop.cut_power()
 
@@ -201,7 +201,7 @@ async def test_the_dependency_wait_ends_after_two_minutes_despite_clock_steps(sh
 
 
 @story(shop)
-async def test_tasks_that_start_without_their_database_use_up_no_attempts(shop):
+async def test_tasks_that_start_without_their_database_use_up_no_restart_attempts(shop):
     await shop.deploy("==w0", web=app("db", on="==w1", restart_policy={"delay": "5s", "max_attempts": 3}))
     await shop.cut_power()
     shop.behaviours["web"] = Behaviour(run_seconds=1, exit_code=1)
@@ -219,7 +219,7 @@ async def test_tasks_that_start_without_their_database_use_up_no_attempts(shop):
 
 
 @story(shop)
-async def test_status_says_how_to_start_a_service_whose_attempts_are_used_up(shop):
+async def test_status_says_how_to_start_a_service_whose_restart_attempts_are_used_up(shop):
     await shop.deploy()
     shop.behaviours["web"] = Behaviour(run_seconds=1, exit_code=1)
     shop.kill("web")
@@ -326,7 +326,7 @@ async def test_no_task_waits_for_a_dependency_that_is_stopped_removed_or_not_res
 
 
 @story(shop, workers=0)
-async def test_services_that_partial_deployments_have_left_in_a_cycle_do_not_wait(shop):
+async def test_services_in_a_dependency_cycle_left_by_partial_deployments_do_not_wait(shop):
     await shop.deploy()
     shop.services["db"]["depends_on"], shop.services["web"]["depends_on"] = {"web": HEALTHY}, {}
     await shop.up("--no-deps", "db")
@@ -342,7 +342,7 @@ async def test_services_that_partial_deployments_have_left_in_a_cycle_do_not_wai
 
 
 @story(shop, {"order": "stop-first"}, {"order": "start-first"})
-async def test_an_update_keeps_the_old_task_while_the_new_one_waits(shop):
+async def test_an_update_keeps_the_old_task_while_the_new_one_waits_for_its_dependency(shop):
     await shop.deploy()
     (old,) = shop.tasks("web")
     shop.kill("db")
@@ -395,7 +395,7 @@ async def test_a_change_of_depends_on_alone_is_stored_and_restarts_nothing(shop)
 
 
 @story(shop, workers=0)
-async def test_the_services_of_an_older_leader_get_their_order_without_a_deployment(shop):
+async def test_services_stored_by_an_older_leader_get_their_boot_order_without_a_redeployment(shop):
     await shop.deploy()
     await shop.write_as_older_leader("dependencies")
 

@@ -207,7 +207,7 @@ async def test_restart_does_not_deploy_the_files_of_a_release_that_was_rolled_ba
 
 
 @story(web_project)
-async def test_restart_deploys_no_edit_together_with_an_outdated_file(shop):
+async def test_restart_does_not_deploy_edited_files_if_another_file_is_outdated(shop):
     (shop._directory / "site").mkdir()
     commit(shop._directory, {"site/a": "colleague's", "site/b": "one"})
     shop.services["web"]["volumes"].append("./site:/site:ro")
@@ -279,7 +279,7 @@ async def test_an_unset_variable_is_noticed_wherever_it_is_used(shop):
 
 
 @story(web_project)
-async def test_values_that_an_earlier_release_has_deployed_are_not_emptied(shop):
+async def test_up_does_not_blank_variable_values_deployed_by_an_earlier_swarmlet_version(shop):
     shop.services["web"]["environment"] = {"A": "db://${USER_A}:${PASS_A}@db", "B": "${NEVER_SET}"}
     shop.write(**{".env": "USER_A=me\nPASS_A=hush"})
     await shop.compose("down")
@@ -291,7 +291,7 @@ async def test_values_that_an_earlier_release_has_deployed_are_not_emptied(shop)
 
 
 @story(web_project)
-async def test_a_config_that_an_earlier_release_has_deployed_is_not_emptied(shop):
+async def test_up_does_not_blank_a_config_deployed_by_an_earlier_swarmlet_version(shop):
     content = {
         "services": {"web": {"image": "ok:1", "configs": ["settings"]}},
         "configs": {"settings": {"content": "password=${PASS}"}},
@@ -307,7 +307,7 @@ async def test_a_config_that_an_earlier_release_has_deployed_is_not_emptied(shop
 
 
 @story(web_project)
-async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(shop):
+async def test_up_in_a_differently_named_checkout_suggests_the_name_of_the_deployed_project(shop):
     checkout = shop._directory / "shop-main"
     shutil.copytree(shop._directory, checkout, ignore=lambda *_: ["shop-main"])
     words, up = ("compose", "--project-directory", str(checkout)), ("up", "--dry-run", "--pull=never")
@@ -322,7 +322,7 @@ async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(sho
 
 
 @story(web_project)
-async def test_the_advice_for_several_writers_works_in_a_project(shop):
+async def test_the_advice_for_allowing_several_writers_works_in_a_compose_project(shop):
     shop.services["db"]["command"] = "redis-server"
     refusal = await shop.up("--scale", "db=3", status=1)
     assert "--single-writer" not in refusal
@@ -448,7 +448,7 @@ async def test_the_missing_commit_is_still_named_after_a_restart_or_a_partial_de
 
 
 @story(web_project)
-async def test_up_still_reports_a_manual_change_after_a_restart_has_deployed_files(shop):
+async def test_up_still_reports_a_manual_change_after_compose_restart_has_deployed_files(shop):
     await shop.run("service", "update", "--label-add", "team=a", "shop_web")
     shop.write(**{"web.conf": "two"})
     assert "bringing web.conf" in await shop.compose("restart", "web")

@@ -43,7 +43,7 @@ async def test_a_retried_failed_deployment_suggests_a_rollback_and_one_rollback_
 
 
 @story(web_project)
-async def test_rollback_goes_no_further_than_an_automatic_one_unless_asked(shop):
+async def test_rollback_goes_no_further_back_than_an_automatic_rollback_unless_requested(shop):
     shop.services["web"]["deploy"]["update_config"] = {"failure_action": "rollback"}
     await shop.up(web="ok:2")
     assert "compose rollback" not in await shop.up(web="crash:3", status=1)
@@ -70,7 +70,7 @@ async def test_rollback_undoes_a_later_change_only_when_forced_and_names_removed
 
 
 @story(web_project)
-async def test_files_that_overwrite_a_change_by_hand_are_a_deployment_of_their_own(shop):
+async def test_an_up_that_overwrites_a_manual_change_can_be_rolled_back_on_its_own(shop):
     await shop.up(db="ok:2", web="ok:2")
     await shop.run("service", "update", "--env-add", "FIX=1", "shop_web")
     await shop.up()
@@ -92,7 +92,7 @@ async def test_rollback_refuses_to_leave_data_behind(shop):
 
 
 @story(web_project)
-async def test_rollback_gives_a_port_back_and_reaches_other_users_of_a_secret(shop):
+async def test_rollback_restores_a_published_port_and_updates_other_services_that_use_a_secret(shop):
     shop.services["web"]["ports"] = ["8080:80"]
     await shop.up()
     await shop.run("service", "create", "--no-resolve-image", "--name=tool", "--secret=shop_password", "ok")
@@ -138,7 +138,7 @@ async def test_a_stopped_service_stays_stopped_in_a_rollback_and_can_be_started(
 
 
 @story(web_project)
-async def test_containers_and_their_logs_outlast_a_stop_within_the_history_limit(shop):
+async def test_containers_and_their_logs_are_kept_after_compose_stop_within_the_history_limit(shop):
     await shop.run("swarm", "update", "--task-history-limit", "1")
     for _ in range(2):
         stopped = {task.id for task in shop.tasks("web")}
@@ -152,7 +152,7 @@ async def test_containers_and_their_logs_outlast_a_stop_within_the_history_limit
 
 
 @story(web_project)
-async def test_stop_names_what_it_cannot_stop(shop):
+async def test_stop_lists_the_services_that_it_cannot_stop(shop):
     shop.services["agent"] = {"deploy": {"mode": "global"}}
     await shop.up(agent="ok:1")
 
@@ -207,7 +207,7 @@ async def test_up_supports_force_recreate_no_deps_and_scale(shop):
 
 
 @story(web_project)
-async def test_up_says_what_changes_and_not_what_stays(shop):
+async def test_up_reports_only_what_changes(shop):
     assert "Mount of db" in shop.first
     assert "can destroy" not in shop.first
     shop.write(**{"web.conf": "two", "compose.override.yaml": "services: {web: {ports: ['8000:80']}}"})
@@ -221,7 +221,7 @@ async def test_up_says_what_changes_and_not_what_stays(shop):
 
 
 @story(web_project)
-async def test_a_service_that_waits_for_a_lost_volume_is_not_told_to_roll_back(shop):
+async def test_no_rollback_is_suggested_for_a_service_that_waits_for_a_lost_volume(shop):
     await shop.run("node", "update", "--availability=pause", "m0")
     shop.services["cache"] = {"volumes": ["other:/data"]}
     await shop.up(cache="ok:1")

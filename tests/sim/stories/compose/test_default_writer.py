@@ -36,7 +36,7 @@ def is_single_writer(operator):
     {"before": 1, "after": 2, "command": "service rollback --to 1 shop_web"},
     {"before": 2, "after": 1, "command": "compose -p shop rollback"},
 )
-async def test_the_default_single_writer_follows_the_replicas_that_a_rollback_keeps(operator):
+async def test_the_single_writer_default_follows_the_replica_count_that_a_rollback_keeps(operator):
     before, after = operator.case["before"], operator.case["after"]
     await up(operator, web=service("ok:1", before, volumes=UPLOADS))
     await up(operator, web=service("ok:2", after, volumes=UPLOADS))
@@ -59,7 +59,7 @@ async def test_a_declared_single_writer_is_rolled_back_once_it_has_one_replica(o
 
 
 @story(on_workers)
-async def test_scaling_a_service_with_a_volume_is_no_deployment(operator):
+async def test_rollback_does_not_count_scaling_a_service_with_a_volume_as_a_deployment(operator):
     for flags, tag in (("", 1), ("", 2), ("--scale web=2", 2), ("", 2)):
         await up(operator, flags, web=service(f"ok:{tag}", volumes=UPLOADS))
 
@@ -84,7 +84,7 @@ def earlier_client():
 
 
 @story(on_workers, *ROLLBACKS)
-async def test_the_label_of_the_default_is_no_release_and_outlasts_a_rollback(operator):
+async def test_adding_the_default_writer_label_is_not_a_release_and_survives_a_rollback(operator):
     with earlier_client():
         for tag in (1, 2):
             await up(operator, web=service(f"ok:{tag}", volumes=UPLOADS))
@@ -97,7 +97,7 @@ async def test_the_label_of_the_default_is_no_release_and_outlasts_a_rollback(op
 
 
 @story(on_workers)
-async def test_a_revision_that_an_earlier_leader_made_for_the_label_is_no_deployment(operator):
+async def test_an_older_leaders_revision_for_the_default_writer_label_is_not_a_deployment(operator):
     with earlier_client():
         await up(operator, web=service("ok:1", volumes=UPLOADS), worker=service("ok:1"))
         await up(operator, web=service("ok:1", volumes=UPLOADS), worker=service("ok:2"))
@@ -111,7 +111,7 @@ async def test_a_revision_that_an_earlier_leader_made_for_the_label_is_no_deploy
 
 
 @story(on_workers)
-async def test_a_retry_belongs_to_the_release_that_an_earlier_client_began(operator):
+async def test_a_retried_release_begun_by_an_older_client_is_rolled_back_as_one_deployment(operator):
     def release(tag):
         web = service(f"ok:{tag}", volumes=UPLOADS, depends_on=AFTER_MIGRATION)
         return {"migrate": service(f"once:{tag}"), "web": web, "worker": service(f"ok:{tag}")}
@@ -129,7 +129,7 @@ async def test_a_retry_belongs_to_the_release_that_an_earlier_client_began(opera
 
 
 @story(on_workers)
-async def test_the_up_that_adds_the_label_starts_a_crashed_service_and_nothing_else(operator):
+async def test_the_up_that_adds_the_default_writer_label_starts_only_a_crashed_service(operator):
     runs = record_runs(operator, failing=["once:web"], seconds=60)
     services = {
         "db": service("ok:1", volumes=["data:/data"]),

@@ -19,7 +19,7 @@ async def add_dependents(shop):
 
 
 @story(web_project)
-async def test_up_restarts_the_direct_dependents_of_what_it_replaces(shop):
+async def test_up_restarts_the_direct_dependents_of_the_services_that_it_updates(shop):
     await add_dependents(shop)
 
     assert "Restart of cache, after shop_app" in await shop.up("--dry-run", app="ok:2")
@@ -43,7 +43,7 @@ async def test_up_restarts_the_direct_dependents_of_what_it_replaces(shop):
 
 @pytest.mark.slow
 @story(web_project)
-async def test_up_restarts_nothing_for_tasks_that_something_else_has_replaced(shop):
+async def test_up_restarts_no_dependent_if_something_else_replaced_the_dependencys_tasks(shop):
     await add_dependents(shop)
     await shop.compose("restart", "--no-deps", "app")
     assert shop.started == ["app"]

@@ -33,7 +33,7 @@ async def test_down_of_a_former_dependency_leaves_the_other_service_and_its_data
 
 
 @story(on_workers)
-async def test_a_dependency_outlasts_the_history_and_a_deployment_that_left_it_out(operator):
+async def test_a_dependency_survives_history_pruning_and_a_deployment_that_omitted_it(operator):
     await up(operator, cache=service("ok:1"), web=service("ok:1", depends_on=["cache"]))
     await up(operator, "--no-deps web", cache=service("ok:1"), web=service("ok:2", depends_on=["cache"]))
     for number in range(REVISIONS_SHOWN + 1):
@@ -135,7 +135,7 @@ async def test_the_rollback_of_a_release_that_followed_a_stop_leaves_the_service
 
 
 @story(swarm, {"port": 80}, {"port": 8080})
-async def test_a_failed_release_that_replaces_a_port_by_a_route_is_rolled_back(operator):
+async def test_a_failed_release_that_replaces_a_published_port_with_a_route_is_rolled_back(operator):
     await run(operator, "node update --availability active m0")
     deploy = {"update_config": {"failure_action": "rollback"}}
     await up(operator, web={"image": "ok:1", "ports": [f"{operator.case['port']}:8000"], "deploy": deploy})

@@ -80,7 +80,7 @@ async def test_a_release_with_more_time_for_its_migration_succeeds_only_once_it_
 
 
 @story(on_workers)
-async def test_a_failed_migration_holds_back_the_dependents_of_an_unchanged_service(operator):
+async def test_a_failed_migration_blocks_the_dependents_of_an_unchanged_service(operator):
     def release(migrate, worker):
         return {
             "migrate": service(migrate, restart="no"),
@@ -121,7 +121,7 @@ async def test_a_retried_deployment_fails_while_its_published_port_does_not_answ
 
 
 @story(on_workers, {"availability": "pause"}, {"availability": "drain"})
-async def test_a_global_migration_holds_its_dependents_back_until_a_node_can_run_it(operator):
+async def test_a_global_migration_blocks_its_dependents_until_a_node_can_run_it(operator):
     def release(image):
         deploy = {"mode": "global-job", "placement": {"constraints": ["node.hostname==w0"]}}
         return {
@@ -150,7 +150,7 @@ async def test_a_global_job_that_runs_nowhere_succeeds_only_if_it_is_meant_for_n
 
 
 @story(on_workers, {"change": "--image ok:2", "left": 2}, {"change": "--replicas 1", "left": 1})
-async def test_a_command_ends_when_the_tasks_that_should_stop_are_gone(operator):
+async def test_a_command_returns_once_the_tasks_that_it_stops_are_gone(operator):
     behave(operator, lambda _: Behaviour(stop_seconds=8))
     await run(operator, f"{CREATE} --replicas 2 --update-order start-first ok:1")
 
@@ -161,7 +161,7 @@ async def test_a_command_ends_when_the_tasks_that_should_stop_are_gone(operator)
 
 
 @story(on_workers, {"worker": "unchanged"}, {"worker": "released"})
-async def test_a_worker_that_finishes_its_job_does_not_hold_a_deployment_beyond_its_timeout(operator):
+async def test_a_worker_that_exits_does_not_delay_a_deployment_beyond_its_timeout(operator):
     def worker(image):
         deploy = {"update_config": {"order": "start-first"}}
         return {"image": image, "stop_grace_period": "5m", "deploy": deploy}
@@ -230,7 +230,7 @@ async def test_the_wait_timeout_ends_the_wait_for_a_hanging_migration(operator):
 
 
 @story(on_workers, {"crashes": 0}, {"crashes": 1})
-async def test_the_monitor_time_is_no_lack_of_progress(operator):
+async def test_the_monitor_time_does_not_count_as_lack_of_progress(operator):
     crashes = [Behaviour(run_seconds=1, exit_code=1)] * operator.case["crashes"]
     behave(operator, lambda _: crashes.pop() if crashes else None)
 
@@ -242,7 +242,7 @@ async def test_the_monitor_time_is_no_lack_of_progress(operator):
     {"image": "early:2", "other": "--image ok:1", "status": 1},
     {"image": "ok:2", "other": "--force --replicas 2", "status": 0},
 )
-async def test_a_release_fails_if_another_replaces_it_during_the_wait(operator):
+async def test_a_deployment_fails_if_another_supersedes_it_during_the_wait(operator):
     await up(operator, web=service("ok:1", 3))
     image, status = operator.case["image"], operator.case["status"]
     release = asyncio.ensure_future(up(operator, status=status, web=service(image, 3)))
@@ -322,7 +322,7 @@ async def test_create_succeeds_if_the_service_is_scaled_during_the_wait(operator
 
 
 @story(on_workers)
-async def test_a_command_does_not_wait_for_a_task_that_an_earlier_one_has_stopped(operator):
+async def test_a_command_does_not_wait_for_a_task_that_an_earlier_command_has_stopped(operator):
     await run(operator, f"{CREATE} --replicas 2 --stop-grace-period 10m slowstop:1")
     await run(operator, "service scale --detach web=1")
     await asyncio.sleep(10)

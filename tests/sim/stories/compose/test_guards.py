@@ -22,7 +22,7 @@ async def up(operator, network, **settings):
 
 
 @story(swarm)
-async def test_a_preference_with_an_unknown_key_only_gets_a_warning(operator):
+async def test_a_placement_preference_with_an_unknown_key_only_gets_a_warning(operator):
     preferences = [{"spread": "node.role.worker"}, {"spread": "node.labels.zone"}]
 
     warnings = await up(operator, {}, deploy={"placement": {"preferences": preferences}})
@@ -32,7 +32,7 @@ async def test_a_preference_with_an_unknown_key_only_gets_a_warning(operator):
 
 
 @story(swarm, {"value": "false", "warns": True}, {"value": "true", "warns": False})
-async def test_any_value_encrypts_a_network_and_one_that_means_no_gets_a_warning(operator):
+async def test_any_value_of_the_encrypted_option_enables_encryption_and_a_false_one_gets_a_warning(operator):
     result = await operator.run(f"network create -d overlay --opt encrypted={operator.case['value']} back")
 
     assert result.status == 0 and is_encrypted(operator._view.networks.by_name("back"))

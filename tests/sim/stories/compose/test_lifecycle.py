@@ -37,7 +37,7 @@ async def up_with_migration(operator):
 
 
 @story(on_workers)
-async def test_a_password_that_was_moved_into_dot_env_is_not_emptied_by_a_clone(operator):
+async def test_up_in_a_clone_does_not_blank_a_password_that_was_moved_into_dotenv(operator):
     await up(operator, web=service("ok:1", environment={"PASSWORD": "hunter2"}))
     (dot_env := operator._directory / ".env").write_text("PASSWORD=hunter2\n")
     await up(operator, web=service("ok:1", environment={"PASSWORD": "${PASSWORD}"}))
@@ -143,7 +143,7 @@ async def test_a_refused_service_does_not_hide_why_another_has_failed(operator):
 
 
 @story(on_workers)
-async def test_a_port_check_that_breaks_fails_up_but_not_stop(operator):
+async def test_an_error_in_the_port_check_fails_compose_up_but_not_compose_stop(operator):
     with mock.patch.object(published_ports, "_probe_ports", side_effect=IndexError):
         assert "cannot check the ports" in await up(
             operator, status=1, web=service("ok:1", ports=["8080:80"])
@@ -176,7 +176,7 @@ async def test_down_keeps_a_network_share_that_another_service_mounts(operator):
 
 
 @story(on_workers, {"has_files": True}, {"has_files": False})
-async def test_a_finished_service_whose_profile_may_be_off_runs_again_only_if_it_is_named(operator):
+async def test_a_finished_service_with_a_profile_runs_again_only_if_it_is_named(operator):
     behave(operator, lambda task: Behaviour(run_seconds=2) if "seed" in task.service_name else None)
     await up(
         operator, "web seed", web=service("ok:1"), seed=service("ok:1", restart="no", profiles=["tools"])
@@ -209,7 +209,7 @@ async def test_a_dependency_that_has_completed_does_not_run_again(operator):
 
 
 @story(on_workers, {"code": 1}, {"code": 0})
-async def test_start_brings_up_a_database_that_must_be_healthy(operator):
+async def test_start_starts_a_database_that_a_dependent_requires_to_be_healthy(operator):
     first = [Behaviour(run_seconds=40, exit_code=operator.case["code"])]
     behave(operator, lambda t: first.pop() if first and "db" in t.service_name else None)
     db = service("ok:1", restart="no", healthcheck={"test": ["CMD", "true"]})
@@ -221,7 +221,7 @@ async def test_start_brings_up_a_database_that_must_be_healthy(operator):
 
 
 @story(on_workers)
-async def test_start_names_a_dependency_that_it_leaves_down(operator):
+async def test_start_reports_a_dependency_that_it_does_not_start(operator):
     first = [Behaviour(run_seconds=40)]
     behave(operator, lambda t: first.pop() if first and "db" in t.service_name else None)
     await up(operator, db=service("ok:1", restart="no"), web=service("ok:1", depends_on=["db"]))

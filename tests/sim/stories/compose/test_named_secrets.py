@@ -35,7 +35,7 @@ def data_of(operator, name):
 
 
 @story(on_workers, SECRET, CONFIG)
-async def test_staging_shares_the_data_of_production_and_cannot_replace_it(operator):
+async def test_a_staging_stack_shares_a_production_secret_but_cannot_replace_its_data(operator):
     await deploy(operator, "production", "live")
     await deploy(operator, "staging", "live")
 
@@ -61,7 +61,7 @@ async def test_the_owner_rotates_a_shared_secret_and_staging_does_not_undo_its_r
 
 
 @story(on_workers, SECRET)
-async def test_a_secret_that_its_stack_no_longer_uses_is_taken_over(operator):
+async def test_a_secret_that_its_stack_no_longer_uses_is_taken_over_by_another_stack(operator):
     await deploy(operator, "production", "live")
     await run(operator, "service rm production_web")
 
@@ -71,7 +71,7 @@ async def test_a_secret_that_its_stack_no_longer_uses_is_taken_over(operator):
 
 
 @story(on_workers, SECRET, CONFIG)
-async def test_stacks_that_share_one_are_removed_in_the_order_of_their_deployment(operator):
+async def test_stacks_that_share_a_secret_or_config_can_be_removed_in_deployment_order(operator):
     stored = getattr(operator._view, f"{operator.case['kind']}s")
     for name in ("first", "second", "third"):
         await deploy(operator, name, "live")

@@ -54,7 +54,7 @@ async def beside_production(operator, **services):
     {"line": "service rm staging_api"},
     {"line": "stack rm staging"},
 )
-async def test_staging_does_not_call_production_during_a_removal(operator):
+async def test_a_staging_name_does_not_resolve_to_production_during_a_removal(operator):
     worker = SHARED | {"image": "slowstop:1", "depends_on": ["api"]}
     staging = await beside_production(operator, api=SHARED, worker=worker)
     await run(operator, f"{staging} {UP}", f"{staging} {UP} --no-deps worker")
@@ -67,7 +67,7 @@ async def test_staging_does_not_call_production_during_a_removal(operator):
 
 
 @story(swarm, {"query": "api"}, {"query": "tasks.api.front"}, {"query": "host"})
-async def test_staging_does_not_call_production_during_its_first_deployment(operator):
+async def test_a_staging_name_does_not_resolve_to_production_during_the_first_deployment(operator):
     api = SHARED | {"depends_on": ["db"], "hostname": "Host"}
     staging = await beside_production(operator, db={"image": "ok:1"}, api=api, proxy=SHARED)
     for host in operator.world.hosts.values():
@@ -80,7 +80,7 @@ async def test_staging_does_not_call_production_during_its_first_deployment(oper
 
 
 @story(swarm, {"profiles": "", "outcome": "no address"}, {"profiles": "local", "outcome": "shop_api"})
-async def test_a_service_that_is_not_deployed_has_its_name_unless_its_profile_is_off(operator):
+async def test_an_undeployed_service_reserves_its_dns_name_unless_its_profile_is_disabled(operator):
     await beside_production(operator, api=SHARED)
     api = SHARED | {"profiles": operator.case["profiles"].split()}
 
@@ -90,7 +90,7 @@ async def test_a_service_that_is_not_deployed_has_its_name_unless_its_profile_is
 
 
 @story(swarm)
-async def test_a_stack_without_files_does_not_call_production_while_it_is_removed(operator):
+async def test_names_of_a_stack_without_files_do_not_resolve_to_production_during_its_removal(operator):
     await beside_production(operator, api=SHARED)
     create = "service create --no-resolve-image --label com.docker.stack.namespace=staging"
     await run(operator, f"{create} --name staging_api --network name=front,alias=api slowstop:1")
@@ -118,7 +118,7 @@ async def with_local_network(operator):
 
 
 @story(swarm, {"services": ""}, {"services": "web proxy"})
-async def test_a_name_on_a_node_local_network_is_left_to_the_engine_for_the_tasks_on_it(operator):
+async def test_the_engine_resolves_a_name_on_a_node_local_network_for_the_tasks_on_it(operator):
     staging = await with_local_network(operator)
 
     await run(operator, f"{staging} {UP} {operator.case['services']}")
@@ -129,7 +129,7 @@ async def test_a_name_on_a_node_local_network_is_left_to_the_engine_for_the_task
 
 
 @story(swarm)
-async def test_a_name_on_a_node_local_network_does_not_lead_to_production_during_a_removal(operator):
+async def test_a_name_on_a_node_local_network_does_not_resolve_to_production_during_a_removal(operator):
     staging = await with_local_network(operator)
     await run(operator, f"{staging} {UP}")
 
@@ -150,7 +150,7 @@ async def test_a_stack_without_files_keeps_its_name_on_a_node_local_network(oper
 
 
 @story(swarm)
-async def test_a_caller_of_no_stack_reaches_all_services_that_have_a_name(operator):
+async def test_a_caller_outside_any_stack_reaches_all_services_that_share_a_name(operator):
     await beside_production(operator, api=SHARED)
 
     await run(operator, "service create --no-resolve-image --name api --network front ok:1")
@@ -159,7 +159,7 @@ async def test_a_caller_of_no_stack_reaches_all_services_that_have_a_name(operat
 
 
 @story(swarm, {"removal": "--remove-orphans"}, {"removal": ""})
-async def test_a_name_that_the_files_no_longer_define_leads_to_another_stack(operator):
+async def test_a_name_removed_from_the_compose_files_resolves_to_another_stacks_service(operator):
     staging = await beside_production(operator, api=SHARED, worker=SHARED)
     await run(operator, f"{staging} {UP}")
 
@@ -171,7 +171,7 @@ async def test_a_name_that_the_files_no_longer_define_leads_to_another_stack(ope
 
 
 @story(swarm)
-async def test_a_shared_network_forgets_the_names_of_removed_stacks(operator):
+async def test_a_shared_network_drops_the_dns_names_of_removed_stacks(operator):
     staging = await beside_production(operator, api=SHARED)
     await run(operator, f"{staging} {UP}", f"{staging} down")
 
@@ -198,7 +198,7 @@ async def test_a_failed_release_with_other_networks_or_aliases_leaves_the_old_re
 
 
 @story(swarm)
-async def test_an_alias_leads_to_the_remaining_service_while_a_removed_one_stops(operator):
+async def test_an_alias_resolves_to_the_remaining_service_while_a_removed_one_stops(operator):
     for name in ("blue", "green"):
         await run(operator, f"network create -d overlay {name}")
         flags = f"--network name={name},alias=app --stop-grace-period 2m"
@@ -212,7 +212,7 @@ async def test_an_alias_leads_to_the_remaining_service_while_a_removed_one_stops
 
 
 @story(swarm, {"flags": ""}, {"flags": "--network-add other"})
-async def test_a_failed_release_that_removes_the_only_network_leaves_the_alias(operator):
+async def test_an_alias_still_resolves_after_a_failed_release_that_removes_its_only_network(operator):
     for name in ("back", "other"):
         await run(operator, f"network create -d overlay {name}")
     await run(operator, "service create --name api --replicas 3 --network name=back,alias=app ok:1")

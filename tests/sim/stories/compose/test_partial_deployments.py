@@ -10,7 +10,7 @@ from tests.simulated import Behaviour
 
 
 @story(overlays.swarm)
-async def test_a_new_login_service_without_a_route_is_told_to_get_one(operator):
+async def test_up_advises_adding_a_route_to_a_new_login_service_that_has_none(operator):
     route = {"host": "shop.example.com", "port": 80, "forward_auth": "login:9091/check"}
     services = {"app": service("ok:1", **{"x-swarmlet": {"routes": [route]}}), "login": service("ok:1")}
     command = overlays.compose(operator, "shop", {"services": services})
@@ -30,7 +30,7 @@ async def test_a_change_by_hand_that_was_undone_does_not_block_a_rollback(operat
 
 
 @story(on_workers)
-async def test_only_a_required_dependency_that_fails_holds_a_service_back(operator):
+async def test_only_a_failed_required_dependency_blocks_a_service(operator):
     optional = {"metrics.v2": {"condition": "service_healthy", "required": False}}
     services = {
         "web": service("ok:1", depends_on=optional),
@@ -96,7 +96,7 @@ async def test_a_stopped_service_that_is_left_out_gets_the_new_version_of_a_conf
     {"keys": {"deploy": {"placement": {"constraints": ["node.role==worker"]}}}, "runs": 1},
     {"keys": {"environment": ["A=1"]}, "runs": 2},
 )
-async def test_a_seed_runs_again_only_after_a_new_task_of_its_database(operator):
+async def test_a_seed_job_runs_again_only_after_its_database_task_was_replaced(operator):
     behave(operator, lambda task: Behaviour(run_seconds=1) if task.service_name == "shop_seed" else None)
     seed = service("seed:1", depends_on=["db"])
     await up(operator, db=service("ok:1"), seed=seed)

@@ -23,7 +23,7 @@ def private_registry(task):
 
 
 @story(swarm, {"first": "ok:2"}, {"first": "ok:1"})
-async def test_the_command_for_a_refused_login_starts_the_tasks(operator):
+async def test_the_command_advised_for_a_refused_registry_login_starts_the_tasks(operator):
     for host in operator.world.hosts.values():
         host.engine.behaviour = private_registry
     await run(operator, f"service create -d --no-resolve-image --name web {operator.case['first']}")

@@ -110,7 +110,7 @@ async def test_a_removed_smoke_test_does_not_prevent_the_rollback_of_the_release
 
 
 @story(on_workers)
-async def test_a_rollback_is_still_refused_after_the_removal_of_a_service_whose_release_crashed(operator):
+async def test_rollback_is_refused_after_removing_a_service_whose_release_crashed(operator):
     for db in ("ok:15", "ok:16"):
         await up(operator, db=service(db), worker=service("ok:1"))
     await up(operator, status=1, db=service("ok:16"), worker=service("early:2"))
@@ -120,7 +120,7 @@ async def test_a_rollback_is_still_refused_after_the_removal_of_a_service_whose_
 
 
 @story(on_workers)
-async def test_a_removed_migration_does_not_hide_the_lost_release_of_a_removed_server(operator):
+async def test_rollback_is_refused_after_removing_a_migration_and_a_server_of_the_last_release(operator):
     behave(operator, lambda task: Behaviour(run_seconds=1.0) if task.service_name == "shop_migrate" else None)
     for db, release in (("ok:15", "ok:1"), ("ok:16", "ok:1"), ("ok:16", "ok:2")):
         web = service(release, depends_on=AFTER_MIGRATION)

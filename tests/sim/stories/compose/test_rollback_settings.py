@@ -60,7 +60,7 @@ async def test_a_rollback_keeps_its_own_order_if_a_replica_may_be_missing(operat
     {"backup": "--backup-command dump --backup-restore-command load", "is_kept": False},
     {"backup": "--backup-command dump", "is_kept": True},
 )
-async def test_a_rollback_drops_only_backups_that_need_the_volume_of_the_undone_release(operator):
+async def test_a_rollback_drops_only_backup_settings_that_need_a_volume_of_the_undone_release(operator):
     (credentials := operator._directory / "backup.env").write_bytes(CREDENTIALS)
     await run(operator, f"secret create backups {credentials}")
     await run(operator, "swarm update --backup-to s3:s3.invalid/shop --backup-secret backups")
@@ -100,7 +100,7 @@ async def test_an_automatic_rollback_restores_the_dependencies_too(operator):
 
 
 @story(on_workers)
-async def test_undoing_a_change_by_hand_keeps_a_dependency_that_made_no_revision(operator):
+async def test_undoing_a_manual_change_keeps_a_dependency_that_was_added_without_a_revision(operator):
     await up(operator, db=service("ok:1"), web=service("ok:1"))
     await up(operator, db=service("ok:1"), web=service("ok:1", depends_on=["db"]))
     await run(operator, f"{UPDATE} --image ok:2 shop_web")

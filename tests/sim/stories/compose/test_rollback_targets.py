@@ -22,7 +22,7 @@ from tests.sim.stories.compose.releases import (
 
 
 @story(on_workers, {"retry": "web"}, {"retry": "--force-recreate web"}, {"retry": "--no-deps web"})
-async def test_a_retry_for_one_service_belongs_to_the_release(operator):
+async def test_a_retry_of_one_service_counts_as_part_of_the_same_deployment(operator):
     def release(tag):
         return {
             "migrate": service(f"once:{tag}"),
@@ -43,7 +43,7 @@ async def test_a_retry_for_one_service_belongs_to_the_release(operator):
 
 
 @story(on_workers, {"last": "--force-recreate worker", "web": "ok:1"}, {"last": "worker", "web": "ok:2"})
-async def test_a_release_of_one_service_is_a_deployment_and_recreating_one_is_not(operator):
+async def test_releasing_one_service_counts_as_a_deployment_but_recreating_it_does_not(operator):
     await up(operator, web=service("ok:1"), worker=service("ok:1"))
     await up(operator, "web", web=service("ok:2"), worker=service("ok:1"))
     worker = service("ok:2" if operator.case["last"] == "worker" else "ok:1")
@@ -58,7 +58,7 @@ async def test_a_release_of_one_service_is_a_deployment_and_recreating_one_is_no
 
 
 @story(on_workers)
-async def test_a_rollback_says_how_to_get_a_port_back_from_an_added_service(operator):
+async def test_a_rollback_says_how_to_reclaim_a_port_from_a_newly_added_service(operator):
     await up(operator, web=service("ok:1", ports=["8080:80"]))
     await up(operator, status=1, web=service("ok:1"), proxy=service("crash:1", ports=["8080:80"]))
 
@@ -94,7 +94,7 @@ async def test_down_keeps_the_version_of_an_untracked_file_that_was_rolled_back_
 
 
 @story(on_workers)
-async def test_a_rollback_never_goes_forward_and_says_how_to_go_further_back(operator):
+async def test_a_rollback_never_moves_to_a_newer_release_and_says_how_to_go_further_back(operator):
     for tag in range(1, 5):
         await up(operator, web=service(f"ok:{tag}"))
     await compose(operator, "rollback --steps 2")

@@ -46,7 +46,7 @@ async def after_failed_release(operator):
     {"routes": f"app.test:9090 > admin.test:9090,{OFFICE} > app.test:80 admin.test:9090,{OFFICE}"},
     {"routes": f"app.test:9090 app.test/admin:9090,{OFFICE} > app.test:80 admin.test:9090,{OFFICE}"},
 )
-async def test_an_old_task_does_not_serve_a_guarded_port_without_its_rules(operator):
+async def test_an_old_task_does_not_serve_a_protected_port_without_its_access_rules(operator):
     assert await after_failed_release(operator) == {"admin.test"}
 
 
@@ -59,5 +59,5 @@ async def test_an_old_task_does_not_serve_a_guarded_port_without_its_rules(opera
     {"routes": f"app.test:9090,{OFFICE} > app.test:9090 > app.test:80"},
     {"routes": f"app.test:9090 admin.test:9090,{OFFICE} > app.test:80 admin.test:9090,{OFFICE}"},
 )
-async def test_an_old_task_serves_a_route_at_its_earlier_port_if_that_loses_no_rules(operator):
+async def test_an_old_task_serves_a_route_at_its_earlier_port_if_no_access_rule_is_lost(operator):
     assert "app.test" in await after_failed_release(operator)

@@ -32,7 +32,7 @@ def running(operator):
     {"keys": {"target": "/var/lib/mysql"}, "running": ["blue_app"]},
     {"keys": {"volume": {"name": "media"}}, "running": ["blue_app"]},
 )
-async def test_two_projects_share_a_bound_folder_unless_they_need_it_alone(operator):
+async def test_two_projects_share_a_bind_mounted_folder_unless_they_need_exclusive_access(operator):
     for project in ("blue", "green"):
         await deploy(operator, project, **operator.case["keys"])
 
@@ -40,7 +40,7 @@ async def test_two_projects_share_a_bound_folder_unless_they_need_it_alone(opera
 
 
 @story(on_workers, {"flag": "--single-writer"}, {"flag": "--label-rm swarmlet.single-writer"})
-async def test_a_single_writer_without_the_mark_of_a_default_has_asked_until_its_next_up(operator):
+async def test_a_single_writer_without_the_default_label_counts_as_explicit_until_its_next_up(operator):
     """Without the label, the service is as earlier releases have stored it."""
     await deploy(operator, "blue")
     await run(operator, f"service update {operator.case['flag']} blue_app")

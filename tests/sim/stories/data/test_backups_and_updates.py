@@ -39,7 +39,7 @@ async def test_a_backup_does_not_hide_the_late_crash_of_a_release(swarm):
 
 
 @story(with_backups)
-async def test_a_backup_waits_for_a_long_update_only_for_a_while_and_lets_others_pass(swarm):
+async def test_a_backup_waits_a_limited_time_for_an_update_and_does_not_block_other_backups(swarm):
     await swarm.run(APP, "service scale app=2", f"{CREATE} --name web --pin-volumes {UPLOADS} {YEARLY} ok:1")
     await swarm.run(f"{UPDATE} --detach --update-delay 1h --image ok:2 app")
 
@@ -52,7 +52,7 @@ async def test_a_backup_waits_for_a_long_update_only_for_a_while_and_lets_others
 
 
 @story(with_backups, {"update": "paused"}, {"update": "held"})
-async def test_a_backup_does_not_wait_for_an_update_that_waits_for_a_user(swarm):
+async def test_a_backup_does_not_wait_for_an_update_that_needs_user_action(swarm):
     is_held = swarm.case["update"] == "held"
     await swarm.run(APP, "service scale app=2")
     release = "--update-canary 1 --image ok:2" if is_held else "--image late:1"
@@ -100,7 +100,7 @@ async def test_a_migration_waits_for_a_backup_that_has_stopped_its_service(swarm
 
 
 @story(with_backups)
-async def test_a_migration_that_outlasts_the_wait_fails_the_backup_which_is_retried(swarm):
+async def test_a_migration_that_outlasts_the_backups_wait_fails_the_backup_which_is_retried(swarm):
     await deploy(swarm, "ok:1", 1)
     await asyncio.sleep(20)
     await deploy(swarm, "ok:2", 100)
@@ -133,7 +133,7 @@ async def test_a_backup_does_not_hide_the_late_crash_of_a_release_whose_task_has
 
 
 @story(with_backups)
-async def test_a_backup_that_was_long_behind_another_does_not_hide_the_late_crash_of_a_release(swarm):
+async def test_a_long_queued_backup_does_not_hide_the_late_crash_of_a_release(swarm):
     await swarm.run(APP, f"{CREATE} --name web --pin-volumes {UPLOADS} {YEARLY} ok:1")
     with mock.patch.object(repository, "TRANSFER_SECONDS", 90):
         await swarm.run("backup now --detach web", "backup now --detach app")

@@ -12,7 +12,7 @@ CREATE = (
 
 
 @story(on_workers, {"count": 10_000, "width": 40, "fits": True}, {"count": 3000, "width": 200, "fits": False})
-async def test_a_service_starts_on_its_volume_among_leftovers(operator):
+async def test_a_service_starts_on_its_own_volume_among_many_leftover_volumes(operator):
     case, engine = operator.case, operator.world.hosts["w2"].engine
     engine.volumes = {f"pr-{number:0{case['width']}}": Copy() for number in range(case["count"])}
     engine.volumes["data"] = Copy(b"rows")
@@ -28,7 +28,7 @@ async def test_a_service_starts_on_its_volume_among_leftovers(operator):
 
 
 @story(on_workers)
-async def test_volumes_stay_known_until_a_new_daemon_has_listed_them(operator):
+async def test_volumes_stay_listed_until_a_restarted_daemon_has_reported_them_again(operator):
     engine = operator.world.hosts["w2"].engine
     engine.volumes["data"] = Copy(b"rows")
     engine.changed()

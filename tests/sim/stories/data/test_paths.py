@@ -58,7 +58,7 @@ async def test_a_copy_of_a_path_can_be_claimed_after_its_node_was_removed(user):
 
 
 @story(database, {"mount": PATH})
-async def test_only_the_claim_of_a_path_is_removed_and_only_when_it_is_unused(user):
+async def test_removing_a_path_removes_only_its_claim_and_only_when_it_is_unused(user):
     await user.operator.command(f"volume rm {PATH}")
     assert "is in use by service shop_db" in user.last.stderr
     await user.operator.command(f"volume move {PATH} w1")
@@ -100,7 +100,7 @@ async def test_a_task_waits_while_no_node_has_mounted_its_shared_path(user):
 
 
 @story(database, {"mount": PATH, "extension": {"pin_volumes": False}}, {"mount": PATH, "by_stack": True})
-async def test_without_a_pin_a_path_fails_over_as_under_docker(user):
+async def test_an_unpinned_path_fails_over_as_in_docker(user):
     user.ledger.is_loss_allowed = True
 
     await user.operator.lose_node()
@@ -109,7 +109,7 @@ async def test_without_a_pin_a_path_fails_over_as_under_docker(user):
 
 
 @story(database, {"mount": PATH, "by_stack": True})
-async def test_the_next_up_pins_a_path_where_it_is_even_if_that_node_takes_no_tasks(user):
+async def test_the_next_up_pins_a_path_to_its_current_node_even_if_that_node_takes_no_tasks(user):
     await user.run("node update --availability pause w0")
     await user.operator.up(image="db:2")
 

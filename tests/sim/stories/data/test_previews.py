@@ -57,7 +57,7 @@ async def test_a_renamed_service_whose_replica_is_not_number_1_is_refused_an_emp
 
 
 @story(on_workers)
-async def test_a_second_database_is_no_successor_of_one_whose_data_is_kept(operator):
+async def test_an_added_database_is_not_mistaken_for_a_rename_of_one_whose_data_is_kept(operator):
     await run(operator, up(operator, db=db("db")))
     await asyncio.sleep(20)
 
@@ -67,7 +67,7 @@ async def test_a_second_database_is_no_successor_of_one_whose_data_is_kept(opera
 
 
 @story(on_workers)
-async def test_a_plain_config_may_give_way_to_a_bind_mount(operator):
+async def test_replacing_a_config_with_a_bind_mount_gets_no_data_loss_warning(operator):
     await run(operator, "config create conf FILE", f"{CREATE} --config source=conf,target=/etc/app.conf ok:1")
     mount = "--mount-add type=bind,source=/srv/app.conf,target=/etc/app.conf,readonly"
 
@@ -88,7 +88,7 @@ async def test_an_update_that_also_scales_down_to_one_replica_warns_of_its_downt
 
 
 @story(on_workers)
-async def test_an_update_within_a_budget_does_not_warn_of_downtime(operator):
+async def test_an_update_within_a_disruption_budget_does_not_warn_of_downtime(operator):
     flags = "--replicas 3 -p 80:80 --max-unavailable 1 --update-parallelism 0"
     await run(operator, f"{CREATE} {flags} ok:1")
     await asyncio.sleep(20)
@@ -101,7 +101,7 @@ async def test_an_update_within_a_budget_does_not_warn_of_downtime(operator):
 
 
 @story(on_workers)
-async def test_a_drain_says_that_a_budget_will_hold_it_up(operator):
+async def test_a_drain_reports_that_a_disruption_budget_will_delay_it(operator):
     await run(operator, f"{CREATE} --replicas 2 --max-unavailable 1 --constraint node.hostname==w0 ok:1")
     await asyncio.sleep(20)
 
@@ -114,7 +114,7 @@ async def test_a_drain_says_that_a_budget_will_hold_it_up(operator):
 
 
 @story(on_workers, {"limit": 0}, {"limit": 2})
-async def test_replicas_with_a_volume_each_are_not_sent_to_one_by_a_new_limit_per_node(operator):
+async def test_changing_max_replicas_per_node_is_refused_if_replicas_would_lose_their_volumes(operator):
     await run(operator, up(operator, db=db("db", replicas=3, placement={"max_replicas_per_node": 1})))
     await asyncio.sleep(20)
     placement = {"max_replicas_per_node": operator.case["limit"]}
@@ -126,7 +126,7 @@ async def test_replicas_with_a_volume_each_are_not_sent_to_one_by_a_new_limit_pe
 
 
 @story(on_workers)
-async def test_a_sole_replica_may_get_and_lose_a_limit_per_node(operator):
+async def test_a_single_replica_may_add_and_remove_max_replicas_per_node(operator):
     for limit in (0, 1, 0):
         said = await run(operator, up(operator, db=db("db", placement={"max_replicas_per_node": limit})))
         await asyncio.sleep(20)

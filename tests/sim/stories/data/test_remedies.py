@@ -102,7 +102,7 @@ async def test_the_original_of_a_copy_is_refused_after_the_project_was_down(user
 
 
 @story(database, {"mount": "data"}, {"mount": "./data"})
-async def test_a_project_that_gets_its_first_name_back_is_refused_its_old_data(user):
+async def test_a_project_renamed_back_to_its_first_name_is_refused_its_outdated_data(user):
     await user.run("stack rm shop")
     await user.follow(way(await user.refusal(user.operator.up(project="store")), "copy the data"))
     await user.up(project="store")
@@ -170,7 +170,7 @@ async def test_a_renamed_project_is_offered_the_data_of_production_and_of_stagin
 
 
 @story(database, {"mount": "data"})
-async def test_a_staging_copy_is_not_told_to_take_the_name_that_its_file_has(user):
+async def test_a_staging_copy_is_not_advised_to_use_the_project_name_in_its_compose_file(user):
     preview = f"compose --project-directory {user.operator._directory / 'shop'} -p staging up --dry-run"
 
     assert "shop_data" not in await user.run(f"{preview} --pull=never")
@@ -180,7 +180,7 @@ async def test_a_staging_copy_is_not_told_to_take_the_name_that_its_file_has(use
 
 
 @story(database, {"mount": "data"})
-async def test_an_old_checkout_is_told_of_the_newest_data_after_two_renames(user):
+async def test_an_old_checkout_is_pointed_to_the_newest_data_after_two_renames(user):
     await user.follow(way(await user.refusal(user.operator.up(mount="other")), "stop it"))
     await user.up(mount="other")
     await user.run("stack rm shop")
@@ -217,7 +217,7 @@ async def test_a_second_checkout_is_refused_beside_a_stopped_project_and_warned_
 
 
 @story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
-async def test_another_project_of_the_same_shape_starts_empty_and_leaves_the_data_alone(user):
+async def test_another_project_with_the_same_layout_starts_empty_and_leaves_existing_data_alone(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.up(project="blog", image="blog:1"))
 
@@ -240,7 +240,7 @@ async def test_a_renamed_service_replaces_its_orphan(user):
 
 
 @story(database, {"mount": PATH, "by_stack": True})
-async def test_a_renamed_service_is_led_to_its_unpinned_path_by_a_constraint(user):
+async def test_a_constraint_places_a_renamed_service_on_the_node_with_its_unpinned_path(user):
     said = await user.refusal(user.operator.up("--remove-orphans", name="postgres"))
 
     await user.up("--remove-orphans", name="postgres", constraint=re.search(r"constraint (\S+)", said)[1])
@@ -277,7 +277,7 @@ async def test_switching_to_an_existing_empty_volume_is_refused_until_data_is_co
 
 
 @story(database, {"mount": PATH, "by_stack": True}, {"mount": "data", "by_stack": True})
-async def test_a_constraint_leads_back_to_the_node_that_a_drain_has_left(user):
+async def test_a_constraint_returns_a_service_to_the_node_that_it_was_drained_from(user):
     await user.operator.drain()
     assert user.home() != "w0"
 
@@ -349,7 +349,7 @@ async def test_a_refused_restart_succeeds_once_the_paused_node_is_activated(user
 
 
 @story(database, {"mount": PATH, "by_stack": True})
-async def test_a_removed_service_finds_its_path_again_by_a_constraint(user):
+async def test_a_recreated_service_returns_to_its_path_through_a_constraint(user):
     said = await user.run("service rm DB")
     constraint = re.search(r"Afterwards, give the new service the constraint (node.hostname==\w+)", said)[1]
 
@@ -518,7 +518,7 @@ async def test_several_writers_of_a_path_are_refused_unless_single_writer_is_off
 
 
 @story(database, {"mount": "data", "order": "start-first"})
-async def test_a_service_that_starts_first_is_warned_when_it_gets_a_path(user):
+async def test_a_start_first_service_gets_a_warning_when_a_host_path_is_added(user):
     def tool(image, *volumes):
         return {"image": image, "volumes": [*volumes], "deploy": {"update_config": {"order": "start-first"}}}
 
@@ -544,7 +544,7 @@ async def test_each_update_and_rollback_that_overlaps_on_a_path_warns_but_is_not
 
 
 @story(database, mount=PATH, order="start-first")
-async def test_a_rollback_names_the_order_that_it_keeps(user):
+async def test_a_rollback_reports_the_update_order_that_it_keeps(user):
     await user.run("service update WAIT --update-order stop-first --image db:2 DB")
 
     said = await user.run("service rollback WAIT DB")
@@ -592,7 +592,7 @@ async def test_start_first_on_a_path_is_refused_if_only_the_new_task_has_a_host_
 
 
 @story(database, mount=PATH)
-async def test_a_first_volume_makes_the_old_task_stop_first(user):
+async def test_adding_the_first_volume_makes_the_update_stop_the_old_task_first(user):
     assert OVERLAP not in await user.up(order="start-first", **KEEP_TASKS_APART[0])
 
     user.assert_keeps_all_rows()
@@ -654,7 +654,7 @@ WAITS = "node.labels.swarmlet.waits-for==w0"
 
 
 @story(database, {"mount": "data"})
-async def test_a_rollback_of_an_imported_service_does_not_restore_its_waits_for_constraint(user):
+async def test_a_rollback_of_an_imported_service_does_not_restore_its_import_hold_constraint(user):
     await user.run(f"service create -d --no-resolve-image --name app {HELD} --constraint {WAITS} app:1")
     await user.run(f"service update WAIT --constraint-rm {WAITS} --env-add NEW=1 app")
 
@@ -665,7 +665,7 @@ async def test_a_rollback_of_an_imported_service_does_not_restore_its_waits_for_
 
 
 @story(database, {"mount": PATH, "by_stack": True, "constraint": "node.hostname==w0"})
-async def test_compose_up_judges_an_imported_service_like_any_other(user):
+async def test_compose_up_checks_an_imported_service_like_any_other(user):
     await user.run("service update -d --label-add swarmlet.hold=node.hostname==w0 DB")
     assert "add the constraint" in await user.refusal(user.operator.deploy(constraint=""))
     await user.run("stack rm shop")
@@ -715,7 +715,7 @@ async def test_a_dry_run_refuses_a_secret_that_cannot_be_a_variable(user):
 
 
 @story(database, {"mount": "data"})
-async def test_two_stacks_that_answer_to_one_name_on_a_network_get_a_warning(user):
+async def test_two_stacks_with_the_same_dns_name_on_a_network_get_a_warning(user):
     await user.run("network create --driver overlay proxy")
     edits = {
         "others": {"web": {"image": "web:1", "networks": ["proxy"]}},

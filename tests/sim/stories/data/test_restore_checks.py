@@ -47,7 +47,7 @@ async def test_a_dump_is_restored_into_one_node_s_copy_after_the_advised_stop(sw
 
 
 @story(with_backups, {"source": "backup"}, {"source": "kept"})
-async def test_a_global_reader_refuses_a_restore_before_any_stop_with_advice_that_works(swarm):
+async def test_a_global_reader_blocks_a_restore_before_anything_stops_and_the_advice_works(swarm):
     await swarm.run(f"{CREATE} --name web --pin-volumes {UPLOADS} {YEARLY} ok:1")
     swarm.write("web", "uploads", b"saved")
     await swarm.run("backup now web")
@@ -66,7 +66,7 @@ async def test_a_global_reader_refuses_a_restore_before_any_stop_with_advice_tha
 
 
 @story(with_backups)
-async def test_a_reader_that_starts_while_the_new_volume_is_filled_does_not_stop_the_service(swarm):
+async def test_a_reader_that_starts_during_a_restore_does_not_cause_the_service_to_be_stopped(swarm):
     await swarm.run(f"{CREATE} --name web --pin-volumes {UPLOADS} {YEARLY} ok:1", "backup now web")
     labelled = "--constraint node.labels.proxy==yes"
     await swarm.run(f"{CREATE} --detach --name proxy --mode global {labelled} {UPLOADS},readonly ok:1")
@@ -90,7 +90,7 @@ def undo_in(result):
 
 
 @story(with_backups)
-async def test_the_return_to_kept_data_does_not_separate_volumes_that_have_moved_since(swarm):
+async def test_undoing_a_restore_is_refused_if_it_would_separate_volumes_that_have_moved_since(swarm):
     await swarm.run(f"{CREATE} --name web --pin-volumes {DATA} {UPLOADS} {YEARLY} ok:1")
     swarm.write("web", "data", b"rows")
     undo = undo_in(await swarm.run("backup now web", "volume restore data"))
@@ -162,7 +162,7 @@ async def test_a_database_starts_again_if_a_failed_restore_has_changed_none_of_i
 
 
 @story(with_backups, {"command": "export"}, {"command": "into"})
-async def test_a_dump_of_another_node_than_the_origin_is_named(swarm):
+async def test_a_dump_from_another_node_than_the_origin_flag_gets_a_warning(swarm):
     await swarm.run(f"{CREATE} --name db --mode global {DATA} {DUMPS} ok:1", "backup now db")
     export = f"backup export --output {swarm.directory / 'dump'}"
     command = export if swarm.case["command"] == "export" else "volume restore --into copy --node w0"
@@ -173,7 +173,7 @@ async def test_a_dump_of_another_node_than_the_origin_is_named(swarm):
 
 
 @story(with_backups)
-async def test_a_service_inherits_the_last_success_of_one_that_is_removed_later(swarm):
+async def test_a_service_inherits_the_last_backup_success_of_a_removed_service_on_its_volume(swarm):
     await swarm.run(f"{CREATE} --name old --pin-volumes {DATA} {YEARLY} ok:1", "backup now old")
     await swarm.run(f"{CREATE} --name new --pin-volumes {DATA} {YEARLY} ok:1", "service rm old")
     await asyncio.sleep(5)
@@ -194,7 +194,7 @@ async def test_a_backup_is_retried_until_its_volume_exists(swarm):
 
 
 @story(with_backups)
-async def test_a_dump_from_a_time_with_several_copies_is_restored_for_the_only_replica(swarm):
+async def test_a_dump_taken_when_there_were_several_copies_is_restored_for_the_only_replica(swarm):
     await swarm.run(f"{CREATE} --name db --replicas 3 {DATA} {DUMPS} ok:1")
     swarm.write("db", "data", b"saved")
     await swarm.run("backup now db", "service scale db=1")
@@ -206,7 +206,7 @@ async def test_a_dump_from_a_time_with_several_copies_is_restored_for_the_only_r
 
 
 @story(with_backups)
-async def test_a_replica_s_own_volume_is_restored_although_each_node_has_a_copy_of_another(swarm):
+async def test_a_per_replica_volume_is_restored_although_each_node_has_a_copy_of_another_volume(swarm):
     mounts = "--mount 'source=data-{{.Task.Slot}},target=/data' --mount source=certs,target=/certs,readonly"
     await swarm.run(f"{CREATE} --name db --replicas 2 {mounts} {DUMPS} ok:1")
     (node,) = (task.node_id for task in swarm.operator.running() if task.slot == 1)
@@ -220,7 +220,7 @@ async def test_a_replica_s_own_volume_is_restored_although_each_node_has_a_copy_
 
 
 @story(with_backups)
-async def test_a_restore_does_not_gather_replicas_that_are_stopped_on_one_copy(swarm):
+async def test_a_restore_on_one_node_does_not_pull_all_stopped_replicas_to_that_node(swarm):
     await swarm.run(f"{CREATE} --name db --replicas 3 {DATA} {DUMPS} ok:1", "backup now db")
 
     await swarm.run("service scale db=0", "volume restore --node w0 data", "service scale db=3")

@@ -27,7 +27,7 @@ from tests.sim.harness.story import story
 
 
 @story(with_backups, {"pinning": "unset"}, {"pinning": "off"})
-async def test_a_restore_on_another_node_takes_an_unpinned_service_along(swarm):
+async def test_a_restore_on_another_node_moves_an_unpinned_service_there(swarm):
     flag = "--pin-volumes=false" if swarm.case["pinning"] == "off" else ""
     await swarm.run(f"{CREATE} --name web {flag} {DATA} {YEARLY} ok:1")
     swarm.write("web", "data", b"saved")
@@ -116,7 +116,7 @@ async def test_the_volumes_of_a_service_on_a_drained_node_are_restored_together_
 
 
 @story(with_backups)
-async def test_a_swarm_s_restore_brings_back_files_beside_a_dump(swarm):
+async def test_a_swarm_restore_restores_files_as_well_as_a_dump(swarm):
     await swarm.run(f"{CREATE} --name app --pin-volumes {DATA} {UPLOADS} {DUMPS} ok:1")
     await swarm.run(f"{CREATE} --name proxy --pin-volumes {UPLOADS},readonly {YEARLY} ok:1")
     swarm.write("app", "data", b"rows")
@@ -140,7 +140,7 @@ async def test_a_swarm_s_restore_brings_back_files_beside_a_dump(swarm):
 
 
 @story(with_backups)
-async def test_a_restore_with_backups_turned_off_does_not_go_back_to_a_former_method(swarm):
+async def test_a_restore_with_backups_off_does_not_use_an_earlier_backup_method(swarm):
     await swarm.run(f"{CREATE} --name db --pin-volumes {DATA} {YEARLY} ok:1")
     swarm.write("db", "data", b"january")
     await swarm.run("backup now db", f"{UPDATE} {DUMPS} db")
@@ -157,7 +157,7 @@ async def test_a_restore_with_backups_turned_off_does_not_go_back_to_a_former_me
 
 
 @story(with_backups)
-async def test_retries_for_a_lost_node_do_not_push_out_the_backups_of_the_others(swarm):
+async def test_backup_retries_for_a_lost_node_do_not_evict_the_backups_of_other_nodes(swarm):
     mount = "--mount source=data-{{.Task.Slot}},target=/data"
     await swarm.run("swarm update --backup-keep last=5")
     await swarm.run(f"{CREATE} --name web --replicas 2 --pin-volumes {mount} {YEARLY} ok:1")
@@ -184,7 +184,7 @@ async def test_retries_for_a_lost_node_do_not_push_out_the_backups_of_the_others
 @story(
     with_backups, {"act": "move"}, {"act": "restore"}, {"act": "cancelled-move"}, {"act": "cancelled-paused"}
 )
-async def test_a_stopped_database_keeps_its_room_for_as_long_as_it_may_return(swarm):
+async def test_a_stopped_database_keeps_its_reserved_resources_while_it_may_return_to_its_node(swarm):
     room = f"--reserve-memory {swarm.view.nodes.get('w0').description.resources.memory_bytes * 6 // 10}"
     await swarm.run(f"{CREATE} --name db --pin-volumes {room} {DATA} {YEARLY} --backup-stop ok:1")
     (home,) = swarm.nodes("db")
@@ -214,7 +214,7 @@ async def test_a_stopped_database_keeps_its_room_for_as_long_as_it_may_return(sw
     {"mode": "global", "source": "data", "volume": "data"},
     {"mode": "replicated", "source": "data-{{.Task.Slot}}", "volume": "data-1"},
 )
-async def test_a_swarm_s_restore_passes_a_failed_volume_only_once_nothing_would_start_on_it(swarm):
+async def test_a_swarm_restore_skips_a_failed_volume_only_once_no_task_would_start_on_it(swarm):
     mode, source, name = (swarm.case[key] for key in ("mode", "source", "volume"))
     mount = f"--mount source={source},target=/data,volume-opt=size=1G"
     await swarm.run(f"{CREATE} --name db --mode {mode} {mount} {YEARLY} ok:1", "backup now db")
@@ -256,7 +256,7 @@ async def changed_after_a_backup(swarm):
 
 
 @story(with_backups, {"act": "volume move data {}"}, {"act": "volume restore --node {} data"})
-async def test_a_volume_leaves_a_node_that_cannot_write(swarm):
+async def test_a_volume_can_be_moved_off_a_node_that_cannot_write(swarm):
     await changed_after_a_backup(swarm)
     (source,), target = swarm.nodes("web"), other_node(swarm, "web")
     engine = swarm.world.hosts[source].engine
@@ -297,7 +297,7 @@ async def test_a_restore_is_either_cancelled_or_replaces_the_data(swarm):
 
 
 @story(with_backups)
-async def test_origin_takes_the_backup_of_that_node_after_scaling_down(swarm):
+async def test_the_origin_flag_selects_that_nodes_backup_after_scaling_down(swarm):
     await swarm.run(f"{CREATE} --name web --replicas 2 --pin-volumes=false {DATA} {YEARLY} ok:1")
     before = swarm.nodes("web")
     for node in before:
@@ -311,7 +311,7 @@ async def test_origin_takes_the_backup_of_that_node_after_scaling_down(swarm):
 
 
 @story(with_backups)
-async def test_a_restore_says_that_a_dump_is_not_of_the_origin(swarm):
+async def test_a_restore_warns_that_a_dump_is_not_from_the_origin_node(swarm):
     await swarm.run(f"{CREATE} --name db --mode global {DATA} {DUMPS} ok:1", "backup now db")
     await swarm.run(f"{UPDATE} --constraint-add node.hostname!=w2 db")
 
@@ -334,7 +334,7 @@ async def test_a_renamed_database_keeps_its_dumps_when_its_name_is_used_again(sw
 
 
 @story(with_backups)
-async def test_a_volume_gets_its_own_dump_after_another_was_tried(swarm):
+async def test_a_volume_is_restored_from_its_own_dump_after_another_dump_was_tried(swarm):
     await swarm.run(f"{CREATE} --name db {DATA} {DUMPS} ok:1")
     swarm.write("db", "data", b"saved")
     await swarm.run("backup now db", f"{UPDATE} --mount-rm /data --mount-add source=trial,target=/data db")
@@ -347,7 +347,7 @@ async def test_a_volume_gets_its_own_dump_after_another_was_tried(swarm):
 
 
 @story(with_backups)
-async def test_backup_now_waits_for_the_others_if_a_service_is_removed(swarm):
+async def test_backup_now_still_waits_for_the_other_services_if_one_is_removed(swarm):
     for name in ("a", "b", "c"):
         await swarm.run(f"{CREATE} --name {name} --mount source=data{name},target=/data {YEARLY} ok:1")
     command = asyncio.ensure_future(swarm.operator.run("backup now a b c"))
@@ -415,7 +415,7 @@ async def test_the_dumps_of_another_node_do_not_displace_a_node_s_own(swarm):
     {"flags": f"--mode global {DATA},readonly", "unsaved": ""},
     {"flags": f"--mode global {DATA} --label swarmlet.no-backup=/data", "unsaved": ""},
 )
-async def test_a_dump_names_the_data_of_other_replicas(swarm):
+async def test_a_dump_reports_that_it_omits_the_data_of_other_replicas(swarm):
     await swarm.run(f"{CREATE} --name db {swarm.case['flags']} {YEARLY} --backup-command dump ok:1")
     unsaved = swarm.case["unsaved"]
 
@@ -425,7 +425,7 @@ async def test_a_dump_names_the_data_of_other_replicas(swarm):
 
 
 @story(with_backups)
-async def test_a_dump_does_not_name_volumes_that_another_service_saves(swarm):
+async def test_a_dump_does_not_report_volumes_that_another_service_backs_up(swarm):
     await swarm.run(f"{CREATE} --name db --mode global {DATA} {DUMPS} ok:1")
     await swarm.run(f"{CREATE} --name files --constraint node.hostname==w1 {DATA},readonly {YEARLY} ok:1")
 
@@ -433,7 +433,7 @@ async def test_a_dump_does_not_name_volumes_that_another_service_saves(swarm):
 
 
 @story(with_backups)
-async def test_a_dump_fills_its_service_s_new_volume_and_spares_the_service_that_has_the_old_one(swarm):
+async def test_restoring_a_dump_fills_the_new_volume_and_spares_the_service_on_the_old_one(swarm):
     await swarm.run(f"{CREATE} --name db {DATA} {DUMPS} ok:1")
     swarm.write("db", "data", b"saved")
     await swarm.run("backup now", f"{UPDATE} --mount-rm /data --mount-add source=next,target=/data db")
@@ -526,7 +526,7 @@ async def test_a_swarm_s_restore_loads_the_second_replica_s_dump_once_and_only_w
 
 
 @story(with_backups)
-async def test_a_swarm_s_restore_gives_the_only_node_to_the_replica_that_is_left(swarm):
+async def test_a_swarm_restore_on_one_node_restores_the_data_of_the_remaining_replica(swarm):
     await lose_the_second_replica_that_is_left(swarm, f"{DATA} {YEARLY}")
 
     await run_the_volume_step(swarm)

@@ -146,7 +146,7 @@ async def test_a_one_off_task_starts_no_server_beside_an_earlier_one(operator):
 
 
 @story(on_workers)
-async def test_a_volume_moves_after_a_new_login(operator):
+async def test_a_volume_can_be_moved_after_a_new_registry_login(operator):
     flags = "--no-resolve-image --with-registry-auth"
     for login, line in (
         (b"one", f"{CREATE} {flags} --name app ok:1"),
@@ -244,7 +244,7 @@ async def test_clients_and_tools_run_beside_the_server_and_each_other(operator):
 
 
 @story(on_workers, {"node": "w1", "status": 0}, {"node": "w0", "status": 1})
-async def test_a_one_off_server_minds_only_the_servers_on_its_own_node(operator):
+async def test_a_one_off_database_server_conflicts_only_with_servers_on_its_own_node(operator):
     rest = "--mount type=bind,source=/srv/db,target=/var/lib/postgresql/data postgres:17"
     await operator.run(f"{ON_ONE_NODE} --name db {rest}")
     create = ON_ONE_NODE.replace("w0", operator.case["node"])
@@ -257,7 +257,7 @@ async def test_a_one_off_server_minds_only_the_servers_on_its_own_node(operator)
 
 
 @story(swarm, {"pause": 0}, {"pause": 10})
-async def test_one_off_servers_run_one_after_the_other(operator):
+async def test_one_off_database_servers_run_sequentially(operator):
     await operator.run("service scale db=0")
     await asyncio.sleep(15)
     behave(operator, lambda task: Behaviour(run_seconds=1))
@@ -281,7 +281,7 @@ async def test_a_service_that_is_no_database_starts_no_second_server(operator):
 
 
 @story(swarm, {"args": "postgres --version"}, {"args": "-- --version"})
-async def test_asking_for_the_version_starts_no_server(operator):
+async def test_a_version_command_does_not_count_as_starting_a_database_server(operator):
     await operator.run(f"{CREATE} --name next --replicas 0 postgres:18")
     behave(operator, lambda task: Behaviour(run_seconds=1))
 
@@ -337,7 +337,7 @@ async def test_two_runs_of_an_unknown_image_exclude_each_other_only_with_the_sam
 
 
 @story(swarm, {"run": "db"}, {"run": "db postgres"})
-async def test_a_refusal_beside_the_own_replica_names_a_flag_that_lifts_it(operator):
+async def test_a_refused_one_off_task_names_the_single_writer_flag_that_allows_it(operator):
     line = f"service run {operator.case['run']}"
     assert "--single-writer=false" in (await operator.run(line)).stderr
 

@@ -139,7 +139,7 @@ def test_services_move_with_all_their_volumes_in_one_stop(run_scenario, flags):
     run_scenario(story, flags=flags)
 
 
-def test_a_user_at_a_terminal_is_asked_only_if_more_would_move_and_may_decline(run_scenario):
+def test_a_move_prompts_at_a_terminal_only_if_more_volumes_would_move_and_can_be_declined(run_scenario):
     async def story(shop):
         warnings = losses.Warnings()
         warnings.can_ask = True
@@ -156,7 +156,7 @@ def test_a_user_at_a_terminal_is_asked_only_if_more_would_move_and_may_decline(r
     run_scenario(story)
 
 
-def test_a_new_leader_finishes_a_move_that_was_between_two_volumes(run_scenario):
+def test_a_new_leader_finishes_a_move_interrupted_between_two_volumes(run_scenario):
     async def story(shop):
         await shop.run("volume move --detach a w1")
         await shop.between_two_volumes()
@@ -203,7 +203,7 @@ def test_a_move_is_abandoned_if_its_services_can_no_longer_run_on_the_target(
     run_scenario(story)
 
 
-def test_a_target_that_is_lost_between_two_volumes_gets_all_at_the_next_attempt(run_scenario):
+def test_a_move_whose_target_is_lost_between_two_volumes_moves_all_at_the_next_attempt(run_scenario):
     async def story(shop):
         await shop.run("volume move --detach a w1")
         await shop.between_two_volumes()

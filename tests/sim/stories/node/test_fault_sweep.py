@@ -291,7 +291,7 @@ async def run_case(scenario, fault, position):
         leaving_the_swarm,
     ],
 )
-def test_a_fault_at_any_request_breaks_no_rule(scenario, fault, record_property):
+def test_a_fault_injected_at_any_request_violates_no_invariant(scenario, fault, record_property):
     failures = []
     for position in itertools.count():
         request, failure = run_virtually(partial(run_case, scenario, fault, position))

@@ -81,7 +81,7 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("without", SEARCHED, ids=lambda f: str(f.__name__))
-def test_the_search_finds_a_violation_if_a_correction_is_missing(without: Callable[[], object]) -> None:
+def test_the_search_finds_a_violation_if_a_raft_correction_is_disabled(without: Callable[[], object]) -> None:
     (kind, first), name = SEARCHED[without], without.__name__
 
     assert any(play_seed(kind, seed, (name,)).violations for seed in range(first, first + SEEDS_MAX))

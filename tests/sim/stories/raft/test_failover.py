@@ -57,7 +57,7 @@ def restart_with_a_long_log(group: Group, names: str) -> None:
     group.crash("a")
 
 
-def test_a_new_leader_that_still_replays_its_log_hands_over_to_one_that_is_done() -> None:
+def test_a_new_leader_still_replaying_its_log_hands_over_to_an_up_to_date_manager() -> None:
     with led_by_a("abc") as group:
         restart_with_a_long_log(group, "b")
 

@@ -88,7 +88,7 @@ def test_nothing_is_acknowledged_during_a_sync_but_reads_are_answered() -> None:
     play(story)
 
 
-def test_a_leader_that_is_cut_off_during_a_sync_confirms_no_read_and_steps_down() -> None:
+def test_a_leader_partitioned_during_a_disk_sync_confirms_no_read_and_steps_down() -> None:
     async def story(world: World) -> None:
         leader = await elected(world)
         world.slow_disks(world.names, 8.0)
@@ -104,7 +104,7 @@ def test_a_leader_that_is_cut_off_during_a_sync_confirms_no_read_and_steps_down(
     play(story)
 
 
-def test_a_leader_whose_disk_alone_hangs_hands_over() -> None:
+def test_a_leader_hands_over_if_only_its_own_disk_hangs() -> None:
     async def story(world: World) -> None:
         leader = await elected(world)
 
@@ -181,7 +181,7 @@ def test_single_outages_do_not_slow_the_next_failover_and_are_reported() -> None
     play(story)
 
 
-def test_handovers_and_killed_leaders_are_not_reported_as_silent() -> None:
+def test_handovers_and_killed_leaders_are_not_reported_as_missed_heartbeats() -> None:
     async def story(world: World) -> None:
         first = await elected(world)
         await world.hand_over(next(name for name in world.names if name != first.name))

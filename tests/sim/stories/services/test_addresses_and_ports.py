@@ -60,7 +60,7 @@ async def test_a_full_network_gives_a_removed_services_address_to_another(operat
 
 
 @story(swarm)
-async def test_refused_ports_name_the_remedy(operator):
+async def test_the_error_for_a_refused_port_includes_a_remedy(operator):
     for flags, remedy in (
         ("-p 10000-20000:10000-20000/udp", "--network host"),
         ("-p 192.0.2.1:53:53/udp -p 192.0.2.2:53:53/udp", "mode=host"),

@@ -39,7 +39,7 @@ def good_tasks(operator):
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))]
 )
-def test_bad_releases_cost_one_replica_and_are_rolled_back_to_a_verified_revision(seed):
+def test_a_bad_release_takes_down_one_replica_and_is_rolled_back_to_a_verified_revision(seed):
     assert play(schedule_of("bad-releases", seed)).violations == []
 
 
@@ -51,7 +51,7 @@ def test_bad_releases_cost_one_replica_and_are_rolled_back_to_a_verified_revisio
     {"flags": "--pin-volumes --mount source=d{{.Task.Slot}},target=/d", "left": 2},
     {"flags": "--update-order start-first", "left": 3},
 )
-async def test_retrying_a_bad_release_costs_no_further_replica(operator):
+async def test_retrying_a_bad_release_takes_down_no_further_replica(operator):
     await create(operator, operator.case["flags"])
     original = good_tasks(operator)
 
@@ -65,7 +65,7 @@ async def test_retrying_a_bad_release_costs_no_further_replica(operator):
 
 
 @story(on_workers)
-async def test_only_the_first_batch_waits_and_at_most_for_ten_seconds(operator):
+async def test_only_the_first_batch_of_an_update_is_held_and_at_most_for_ten_seconds(operator):
     await create(operator, "--replicas 4 --update-monitor 1m")
 
     await operator.run(f"{WAITING_UPDATE} --image ok:2 web")
@@ -75,7 +75,7 @@ async def test_only_the_first_batch_waits_and_at_most_for_ten_seconds(operator):
 
 
 @story(on_workers)
-async def test_while_paused_new_tasks_get_the_good_revision_with_the_present_placement(operator):
+async def test_during_a_paused_update_new_tasks_get_the_good_revision_with_the_current_placement(operator):
     await create(operator)
     await operator.run(f"{WAITING_UPDATE} --image early:2 web")
     crashing = next(task for task in operator.running() if task.id in good_tasks(operator))
@@ -95,7 +95,7 @@ async def test_while_paused_new_tasks_get_the_good_revision_with_the_present_pla
 
 
 @story(on_workers)
-async def test_a_command_that_names_the_paused_release_fails_and_its_advice_works(operator):
+async def test_a_command_that_repeats_the_paused_release_fails_and_its_advice_works(operator):
     await operator.start(limit=None, has_volumes=False, per_node=0)
     await operator.deploy(image="early:2")
     before = good_tasks(operator)
@@ -139,7 +139,7 @@ async def test_two_bad_releases_in_a_row_are_rolled_back_to_the_last_good_one(op
 
 
 @story(on_workers, {"untried": "ok:2", "good": "ok:2"}, {"untried": "early:2", "good": "ok:1"})
-async def test_a_release_to_a_stopped_service_is_good_only_once_it_has_run(operator):
+async def test_a_release_to_a_stopped_service_counts_as_good_only_once_it_has_run(operator):
     await create(operator, ROLLBACK)
     await operator.run("service scale web=0")
     await operator.run(f"{WAITING_UPDATE} --image {operator.case['untried']} web")
@@ -246,7 +246,7 @@ async def test_undoing_a_deployment_skips_the_bad_release_before_it(operator):
 
 
 @story(on_workers)
-async def test_a_second_rollback_that_brings_the_bad_release_back_costs_one_replica(operator):
+async def test_a_second_rollback_that_restores_the_bad_release_takes_down_only_one_replica(operator):
     await create(operator)
     await operator.run(f"{WAITING_UPDATE} --image early:2 web")
     await operator.run("service rollback web")
@@ -258,7 +258,7 @@ async def test_a_second_rollback_that_brings_the_bad_release_back_costs_one_repl
 
 
 @story(on_workers)
-async def test_a_service_can_start_tasks_after_a_failed_release_has_given_its_port_away(operator):
+async def test_a_service_can_start_tasks_after_its_failed_release_freed_a_port_for_another(operator):
     await run_all(operator, f"{WAITING_CREATE} --replicas 2 -p 80:80 {ROLLBACK} ok:1")
     await run_all(operator, f"{UPDATE} --publish-rm 80 --image early:2 web")
     await operator.run("service create -d --no-resolve-image --name proxy -p 80:80 ok:1")

@@ -88,7 +88,9 @@ def test_without_max_unavailable_the_same_update_stops_all_members(run_scenario,
 
 @both_forms
 @pytest.mark.parametrize("action", ["pause", "rollback", "continue"])
-def test_a_release_that_crashes_late_costs_one_member_and_is_rolled_back(run_scenario, replicas, action):
+def test_a_release_that_crashes_late_takes_down_one_replica_and_is_rolled_back(
+    run_scenario, replicas, action
+):
     async def story(operator):
         result = await operator.deploy(image="late:2")
         assert result.status == 1
@@ -169,7 +171,7 @@ def test_the_advice_of_a_waiting_update_unblocks_it(run_scenario, replicas):
 
 
 @both_forms
-def test_a_second_drain_waits_for_the_first_member_and_says_so_first(run_scenario, replicas):
+def test_a_second_drain_waits_for_the_first_moved_replica_and_announces_the_wait(run_scenario, replicas):
     async def story(operator):
         first, second = host_of(operator, 0), host_of(operator, 1)
         assert "keeps running" not in (await drain(operator, first)).stderr
@@ -193,7 +195,7 @@ def test_a_second_drain_waits_for_the_first_member_and_says_so_first(run_scenari
     run_scenario(story, replicas=replicas)
 
 
-def test_a_prepared_successor_leaves_the_only_free_node_to_the_missing_member(run_scenario):
+def test_a_prepared_replacement_leaves_the_only_free_node_to_the_missing_replica(run_scenario):
     async def story(operator):
         drained, lost = host_of(operator, 0), host_of(operator, 2)
         operator.crash_member(2)
@@ -308,7 +310,7 @@ def test_a_rebalance_moves_members_with_slot_hostnames_one_by_one_and_runs_none_
     run_scenario(story, replicas=(9,), has_volumes=False, per_node=0, hostname="db{{.Task.Slot}}")
 
 
-def test_a_secret_reaches_the_tasks_behind_a_canary_one_at_a_time(run_scenario):
+def test_a_new_secret_reaches_the_non_canary_tasks_one_at_a_time(run_scenario):
     async def story(operator):
         await operator.deploy(image="ok:2")
         await operator.run("secret update --detach key FILE")
@@ -384,7 +386,7 @@ def test_without_max_unavailable_updates_and_drains_first_say_how_many_members_r
     run_scenario(story, limit=None)
 
 
-def test_the_checker_finds_a_budget_that_does_not_wait_for_the_monitor_time(run_scenario):
+def test_the_checker_detects_a_budget_that_ignores_the_monitor_time(run_scenario):
     async def story(operator):
         with mock.patch.object(budget, "_monitor_ns", lambda _: 0):
             await operator.deploy(image="ok:2")
@@ -396,5 +398,5 @@ def test_the_checker_finds_a_budget_that_does_not_wait_for_the_monitor_time(run_
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_random_acts_and_faults_keep_to_the_budget(seed):
+def test_random_commands_and_faults_never_exceed_the_disruption_budget(seed):
     assert play(schedule_of("budget", seed)).violations == []

@@ -11,7 +11,7 @@ from tests.sim.harness.world.users import a_spec
 
 
 @story(workers=1)
-async def test_each_name_is_ordered_once_whenever_the_leader_dies(stage: Scenario) -> None:
+async def test_each_certificate_is_ordered_once_regardless_of_when_the_leader_dies(stage: Scenario) -> None:
     view, authority = stage.world.invariants.truth.view, stage.world.authority
     names = [f"shop{number}.example.com" for number in range(12)]
 

@@ -181,7 +181,7 @@ async def test_detach_false_requires_a_drain_and_warns_of_a_lost_quorum(swarm):
 
 
 @story(swarm, workers=2)
-async def test_nodes_with_eight_processors_drain_in_half_the_time_of_two_moves_at_a_time(swarm):
+async def test_nodes_with_eight_cpus_drain_in_half_the_time_needed_at_two_parallel_moves(swarm):
     for name in ("w0", "w1"):
         swarm.world.hosts[name].engine.cpus = 8
         swarm.world.crash(name, power=False)

@@ -66,7 +66,7 @@ def message(stage, service_id):
 
 
 @story(workers=1)
-async def test_every_push_is_rolled_out_whenever_the_leader_dies(stage: Scenario) -> None:
+async def test_every_pushed_image_is_rolled_out_regardless_of_when_the_leader_dies(stage: Scenario) -> None:
     service_id = await following(stage, seconds=2)
 
     for number in range(2, 10):
@@ -231,7 +231,9 @@ async def test_the_next_image_fixes_a_first_deployment_whose_pre_start_has_faile
 
 
 @story()
-async def test_a_pushed_image_is_held_at_its_canary_and_the_next_one_waits_for_that(stage: Scenario) -> None:
+async def test_a_pushed_image_is_held_at_its_canary_and_the_next_push_waits_for_that_update(
+    stage: Scenario,
+) -> None:
     service_id = await following(stage, replicas=3, canary=1, pre_start_seconds=1.0)
     await until_running(stage, service_id, digest(1))
 
@@ -286,7 +288,7 @@ async def test_a_webhook_call_during_a_tag_check_triggers_another_check(stage: S
 
 
 @story()
-async def test_a_slow_check_does_not_replace_the_newer_image_of_a_user(stage: Scenario) -> None:
+async def test_a_slow_tag_check_does_not_overwrite_a_newer_image_set_by_a_user(stage: Scenario) -> None:
     service_id = await with_hook(stage)
     stage.world.registry.delay_seconds = 15.0
     await push_and_call(stage, digest(2))

@@ -22,7 +22,7 @@ def images(operator):
 
 
 @story(on_workers, {"order": "start-first"}, {"order": "stop-first"})
-async def test_pausing_a_node_amid_an_update_leaves_it_one_task(operator):
+async def test_pausing_a_node_during_a_global_update_leaves_one_task_on_it(operator):
     start_as(operator, Behaviour(start_seconds=8, stop_seconds=8))
     flags = f"--mode global --constraint node.hostname==w0 --update-order {operator.case['order']}"
     await run_all(operator, f"{WAITING_CREATE} {flags} ok:1", f"{UPDATE} --image ok:2 web")
@@ -35,7 +35,7 @@ async def test_pausing_a_node_amid_an_update_leaves_it_one_task(operator):
 
 
 @story(on_workers, {"availability": "pause"}, {"availability": "drain"})
-async def test_a_canary_is_held_although_the_only_other_node_takes_no_part(operator):
+async def test_a_canary_is_held_although_the_only_other_node_is_unavailable(operator):
     await run_all(
         operator,
         f"{WAITING_CREATE} --mode global --constraint node.hostname!=w2 --update-canary 1 ok:1",

@@ -42,7 +42,7 @@ def stored(operator):
 
 
 @story(swarm, {"kind": "secret"}, {"kind": "config"}, managers=3)
-async def test_removed_data_serves_a_rollback_under_a_new_leader_though_its_name_is_reused(operator):
+async def test_a_removed_secret_or_config_still_serves_a_rollback_after_failover_and_name_reuse(operator):
     kind, world = operator.kind, operator.world
     (old,) = operator._view.table_of_kind(kind)
     await succeeds(operator, f"{CREATE} --{kind} old ok:1")
@@ -153,7 +153,7 @@ async def test_a_stack_is_rolled_back_and_restarted_after_its_old_secret_was_rem
 
 
 @story(on_workers)
-async def test_a_rotation_reaches_a_service_that_was_rolled_back_to_a_removed_namesake(operator):
+async def test_a_secret_update_reaches_a_service_rolled_back_to_a_removed_secret_of_that_name(operator):
     await fail_release_and_remove_its_old_secret(operator)
 
     for line in ("service rollback shop_web", "secret create v1 FILE", "secret update v1 FILE"):

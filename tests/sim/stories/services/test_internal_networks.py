@@ -41,7 +41,7 @@ async def test_tasks_are_replaced_when_the_last_port_is_removed(operator):
 
 
 @story(swarm)
-async def test_the_removal_is_held_at_its_canary(operator):
+async def test_removing_the_last_port_is_held_at_the_canary(operator):
     await run_all(operator, *NETWORKS, f"{CREATE} --publish 8080:80 --update-canary 1 ok:1")
 
     await run_all(operator, f"{WAITING_UPDATE} --publish-rm 80 web")
@@ -50,7 +50,7 @@ async def test_the_removal_is_held_at_its_canary(operator):
 
 
 @story(swarm)
-async def test_the_dry_run_of_the_removal_says_that_tasks_are_replaced(operator):
+async def test_a_dry_run_of_removing_the_last_port_reports_that_tasks_are_replaced(operator):
     await run_all(operator, *NETWORKS, f"{CREATE} --publish 8080:80 ok:1")
 
     result = await operator.run(f"{WAITING_UPDATE} --dry-run --publish-rm 80 web")
@@ -76,7 +76,7 @@ async def test_an_automatic_rollback_of_a_new_port_keeps_the_tasks_that_never_ha
     {"flags": "--publish 8443:443"},
     {"flags": "--publish mode=host,published=8081,target=81"},
 )
-async def test_tasks_that_have_another_way_out_are_kept(operator):
+async def test_tasks_that_have_other_external_connectivity_are_not_replaced(operator):
     await run_all(operator, *NETWORKS, f"{CREATE} --publish 8080:80 {operator.case['flags']} ok:1")
     ids_before = ids_on_ingress(operator)
 
@@ -87,7 +87,7 @@ async def test_tasks_that_have_another_way_out_are_kept(operator):
 
 
 @story(swarm)
-async def test_tasks_that_an_older_leader_left_open_are_kept_and_get_a_note(operator):
+async def test_tasks_that_an_older_leader_left_unisolated_are_kept_and_get_a_note(operator):
     await run_all(operator, *NETWORKS, f"{CREATE} --publish 8080:80 ok:1")
     ids_before = ids_on_ingress(operator)
     with mock.patch.object(updates, "leaves_ingress", return_value=False):

@@ -78,7 +78,7 @@ def resize(operator, node, mib):
 
 
 @story(swarm)
-async def test_a_node_with_room_wins_over_one_with_fewer_tasks(operator):
+async def test_a_node_with_free_memory_is_preferred_to_one_with_fewer_tasks(operator):
     await run(operator, f"{CREATE} tiny --replicas 4 --constraint node.id!=w0 ok:1")
     await run(operator, f"{CREATE} db --constraint node.id==w0 ok:450")
 
@@ -88,7 +88,7 @@ async def test_a_node_with_room_wins_over_one_with_fewer_tasks(operator):
 
 
 @story(swarm)
-async def test_a_replacement_without_room_waits_under_any_leader_until_there_is_some(operator):
+async def test_a_replacement_task_waits_for_free_memory_across_leader_changes(operator):
     world = operator.world
     await run(operator, f"{CREATE} shop --replicas 3 ok:420")
 
@@ -123,7 +123,7 @@ async def test_a_waiting_replica_starts_when_another_service_shrinks(operator):
 
 
 @story(swarm, {"flags": "--replicas 1"}, {"flags": "--replicas 3 --reserve-memory 100M"})
-async def test_an_only_replica_and_one_whose_reservation_fits_never_wait(operator):
+async def test_a_sole_replica_and_one_whose_reservation_fits_never_wait_for_memory(operator):
     await run(operator, f"{CREATE} shop {operator.flags} ok:420")
     before = placed(operator)
     await run(operator, f"{CREATE} cache --mode global ok:400")
@@ -142,7 +142,7 @@ async def test_an_only_replica_and_one_whose_reservation_fits_never_wait(operato
     {"flags": "--mode global --update-order start-first"},
     {"flags": "--replicas 3 --pin-volumes --mount src=data{{.Task.Slot}},dst=/data"},
 )
-async def test_an_update_without_room_for_two_tasks_stops_first(operator):
+async def test_an_update_without_memory_for_two_tasks_uses_stop_first(operator):
     await run(operator, f"{CREATE} shop {operator.flags} ok:420")
 
     await run(operator, f"{UPDATE} --image ok:421 shop")
@@ -151,7 +151,7 @@ async def test_an_update_without_room_for_two_tasks_stops_first(operator):
 
 
 @story(swarm)
-async def test_a_single_replica_starts_first_on_a_node_with_room(operator):
+async def test_a_single_replica_is_updated_start_first_on_a_node_with_enough_memory(operator):
     await run(operator, f"{CREATE} shop --update-order start-first ok:420")
 
     await run(operator, f"{UPDATE} --image ok:421 shop")
@@ -172,7 +172,7 @@ async def test_a_drain_empties_its_node_without_overfilling_another(operator):
 
 
 @story(swarm)
-async def test_a_rebalance_moves_no_task_to_a_node_without_room(operator):
+async def test_a_rebalance_moves_no_task_to_a_node_without_enough_memory(operator):
     await run(operator, f"{CREATE} cache --constraint node.id==w2 ok:550")
     await run(operator, f"{CREATE} shop --replicas 2 ok:250")
     await run(operator, "service scale shop=4")
@@ -184,7 +184,7 @@ async def test_a_rebalance_moves_no_task_to_a_node_without_room(operator):
 
 
 @story(swarm)
-async def test_a_nearly_full_node_is_listed_and_its_changing_figures_are_not_stored(operator):
+async def test_a_node_low_on_memory_is_listed_but_its_changing_usage_is_not_stored(operator):
     await run(operator, f"{CREATE} shop --constraint node.id==w0 ok:650")
     await asyncio.sleep(40)
     (problem,) = operator.view_model().problems

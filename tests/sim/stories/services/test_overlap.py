@@ -175,7 +175,7 @@ async def test_a_database_on_a_file_server_waits_until_its_lost_node_is_removed(
 
 
 @story(on_workers, {"flags": f"{NFS},target=/uploads"})
-async def test_a_client_whose_option_names_a_database_is_replaced_when_its_node_is_lost(operator):
+async def test_a_client_with_a_database_name_in_its_options_is_replaced_when_its_node_is_lost(operator):
     await create_on_w0(operator)
     assert (await operator.run("service update --args '--db-host postgres' app")).status == 0
     before = running_ids(operator)
@@ -186,7 +186,7 @@ async def test_a_client_whose_option_names_a_database_is_replaced_when_its_node_
 
 
 @story(on_workers, {"flags": ON_SHARE})
-async def test_a_database_that_waits_for_its_node_starts_when_it_may_have_two_writers(operator):
+async def test_a_database_waiting_for_its_node_starts_once_two_writers_are_allowed(operator):
     await create_on_w0(operator)
     await lose_w0(operator)
 
@@ -196,7 +196,7 @@ async def test_a_database_that_waits_for_its_node_starts_when_it_may_have_two_wr
 
 
 @story(on_workers, {"flags": f"{POSTGRES} {FIRST} --secret key"})
-async def test_a_database_is_told_that_it_stops_first_and_does_so_for_a_restart_and_a_new_secret(operator):
+async def test_a_database_uses_stop_first_for_a_restart_and_a_new_secret_and_the_user_is_told(operator):
     await operator.run("secret create key FILE")
     await create_on_w0(operator)
 

@@ -177,7 +177,7 @@ async def test_a_start_of_four_minutes_is_listed_as_stalled_and_outlasts_restart
     {"image": "loopback:0", "seconds": 60, "cause": "127.0.0.1:80"},
     {"image": "moved:0", "seconds": 600, "cause": "listens on 8080"},
 )
-async def test_a_release_that_never_listens_costs_one_replica_and_the_next_release_replaces_it_first(site):
+async def test_a_release_that_never_listens_takes_down_one_replica_which_is_replaced_first(site):
     await site.create()
     began = site.world.time()
 
@@ -191,7 +191,7 @@ async def test_a_release_that_never_listens_costs_one_replica_and_the_next_relea
 
 
 @story(site, {"order": "stop-first", "fewest": 2}, {"order": "start-first", "fewest": 3})
-async def test_a_release_on_loopback_is_rolled_back(site):
+async def test_a_release_that_listens_only_on_loopback_is_rolled_back(site):
     await site.create(
         f"-p 8000:80 --update-failure-action rollback --update-order {site.case['order']}", "web:20"
     )
@@ -203,7 +203,7 @@ async def test_a_release_on_loopback_is_rolled_back(site):
 
 
 @story(site, {"seconds": 20}, {"seconds": 80})
-async def test_no_port_check_lets_a_waiting_or_paused_update_continue(site):
+async def test_disabling_the_port_check_lets_a_waiting_or_paused_update_continue(site):
     await site.create()
     await site.update("loopback:0", "-d")
     await asyncio.sleep(site.case["seconds"])
@@ -224,7 +224,7 @@ async def test_no_port_check_lets_a_waiting_or_paused_update_continue(site):
         "line": "the update of web, 2 of 2 running, 1 new task not ready yet",
     },
 )
-async def test_status_says_that_all_is_well_only_once_slow_starters_are_ready(site):
+async def test_status_reports_no_problems_only_once_slow_starters_are_ready(site):
     await site.create(image="web:20", replicas=2)
 
     await site.run(site.case["command"])
@@ -268,7 +268,7 @@ async def test_no_port_is_awaited_for_workers_udp_unused_or_random_ports_and_sta
 
 
 @story(site)
-async def test_the_port_of_a_single_replica_is_forgotten_if_added_ones_prove_to_be_standbys(site):
+async def test_a_single_replicas_port_is_no_longer_expected_if_added_replicas_are_standbys(site):
     await site.create(image="standby:0", replicas=1)
 
     result = await site.run("service scale web=2")
@@ -289,7 +289,7 @@ async def test_a_new_target_of_a_published_port_is_awaited(site):
 @story(
     site, {"image": "moved:0", "cause": "listens on 8080"}, {"image": "loopback:0", "cause": "127.0.0.1:80"}
 )
-async def test_a_release_that_leaves_a_called_port_stops_after_one_replica_and_names_the_caller(site):
+async def test_a_release_that_closes_a_port_in_use_stops_after_one_replica_and_names_the_caller(site):
     await site.create("", "metrics:0", is_called=True)
     began = site.world.time()
 
@@ -312,7 +312,7 @@ async def test_a_port_that_is_only_scraped_may_be_dropped_without_a_wait(site):
 
 
 @story(site, {"depends_on": ""}, {"depends_on": ", depends_on: [web]"})
-async def test_a_port_moves_at_once_in_a_deployment_that_also_changes_its_caller(site):
+async def test_a_port_changes_without_a_wait_in_a_deployment_that_also_updates_its_caller(site):
     async def deploy(image, port):
         file = site.directory / "stack.yml"
         front = f"image: 'front:0', environment: {{CALLS: '{port}'}}{site.case['depends_on']}"
@@ -332,7 +332,7 @@ async def test_a_port_moves_at_once_in_a_deployment_that_also_changes_its_caller
 
 
 @story(site)
-async def test_while_a_port_moves_connections_go_to_the_replicas_that_have_the_called_one(site):
+async def test_during_a_port_change_connections_go_to_replicas_that_listen_on_the_called_port(site):
     def balanced_ports():
         active = site.world.hosts["w0"].daemon.proxy.active
         return [port for server in site.listening() if server.task.id in active for port in server.ports]
@@ -385,7 +385,7 @@ async def test_a_port_may_be_dropped_once_a_release_of_its_caller_has_stopped_ca
     {"called": [9090], "connected": [80], "status": 1},
     {"called": [], "connected": [], "status": 1},
 )
-async def test_a_port_may_be_dropped_if_its_caller_has_changed_to_another_but_not_if_it_is_quiet(site):
+async def test_a_port_may_be_closed_if_its_caller_switched_ports_but_not_if_the_caller_is_idle(site):
     await site.create("", "metrics:0", is_called=True)
     (front,) = (sockets for sockets in site.sockets.values() if sockets.called)
     address, site.web_address = site.web_address, ""
@@ -417,7 +417,7 @@ async def test_status_names_a_first_deployment_that_does_not_serve_a_used_port(s
 
 
 @story(site)
-async def test_status_and_progress_suggest_no_port_check_after_30_seconds(site):
+async def test_status_and_progress_suggest_disabling_the_port_check_after_30_seconds(site):
     await site.create(replicas=1)
 
     await site.update("web:50", "-d")
@@ -457,7 +457,7 @@ async def test_a_server_that_crashes_on_the_probe_is_probed_once_and_can_still_b
 
 
 @story(site)
-async def test_the_error_of_a_task_that_the_probe_may_have_ended_says_so(site):
+async def test_a_task_error_mentions_the_port_probe_if_the_probe_may_have_crashed_it(site):
     await site.create("", "fragile:0", replicas=1, is_called=True)
 
     await site.run("service update --force web")
@@ -466,7 +466,7 @@ async def test_the_error_of_a_task_that_the_probe_may_have_ended_says_so(site):
 
 
 @story(site)
-async def test_a_task_that_the_probe_has_ended_is_no_problem_while_its_replacement_starts(site):
+async def test_a_task_crashed_by_the_probe_is_not_reported_while_its_replacement_starts(site):
     await site.create("", "fragile:0", replicas=1, is_called=True)
     for host in site.world.hosts.values():
         host.engine.behaviour = lambda _task: Behaviour(start_seconds=2)
@@ -573,7 +573,7 @@ async def test_the_compose_key_turns_the_port_check_off(site):
 
 
 @story(site)
-async def test_no_port_check_does_not_resume_an_update_that_a_crash_has_paused(site):
+async def test_disabling_the_port_check_does_not_resume_an_update_paused_by_a_crash(site):
     await site.create()
     assert "--no-port-check" not in (await site.update("late:60")).stderr
 
@@ -605,7 +605,7 @@ async def test_a_reboot_ends_only_when_the_replicas_of_its_node_are_ready_again(
 
 
 @story(site, {"steady": [9090]})
-async def test_a_port_that_was_called_minutes_ago_is_expected_beside_one_that_was_always_called(site):
+async def test_a_port_last_called_minutes_ago_is_still_expected_beside_a_constantly_used_one(site):
     await site.create("", "metrics:0", is_called=True)
     (front,) = (sockets for sockets in site.sockets.values() if sockets.called)
     address, site.web_address = site.web_address, ""

@@ -70,7 +70,7 @@ def test_a_rebalance_evens_out_the_nodes_without_downtime_and_is_idempotent(run_
     run_scenario(story)
 
 
-def test_a_new_leader_continues_with_the_moves(run_scenario):
+def test_a_new_leader_continues_a_rebalance(run_scenario):
     async def story(operator):
         await operator.run("service rebalance --detach")
         assert await operator.world.until(lambda: on_w1(operator), 30.0, poll_seconds=0.05)
@@ -96,7 +96,7 @@ def test_a_rebalance_reports_pinned_services_and_those_with_a_running_update(run
     run_scenario(story)
 
 
-def test_a_task_that_fails_on_the_new_node_stays_and_the_command_fails(run_scenario):
+def test_a_task_that_fails_on_its_new_node_is_not_moved_and_the_rebalance_fails(run_scenario):
     async def story(operator):
         broken = Behaviour(reject="no such image")
         operator.world.hosts["w1"].engine._behaviour_of_image = lambda _: broken

@@ -57,7 +57,7 @@ def placed(operator):
     {"flags": "--update-order start-first"},
     {"flags": "--placement-pref spread=node.id"},
 )
-async def test_a_node_without_the_folder_gets_no_task_of_later_updates(operator):
+async def test_a_node_that_lacks_the_bind_source_gets_no_task_in_later_updates(operator):
     operator.lacking = {"w0"}
     await succeeds(operator, "swarm update --task-history-limit 1")
     await succeeds(operator, f"{CREATE} --replicas 2 --mount {FOLDER} {operator.flags} ok:1")
@@ -113,7 +113,7 @@ async def test_an_update_reuses_the_old_tasks_host_port_rather_than_a_rejecting_
 
 
 @story(swarm)
-async def test_a_folder_that_is_written_is_pinned_where_it_exists(operator):
+async def test_a_writable_bind_folder_is_pinned_to_the_node_where_it_exists(operator):
     await succeeds(operator, f"{CREATE}-other --constraint node.id==w1 ok:1")
     operator.lacking = {"w0"}
     mount = "type=bind,source=/site,target=/site"
@@ -174,7 +174,7 @@ async def test_replicas_spread_once_the_folder_was_made_on_all_nodes(operator):
     {"flags": f"{UPDATE} --mount-rm /site web"},
     {"flags": "node update --availability drain w1"},
 )
-async def test_a_rejecting_node_is_tried_again_when_a_user_asks_or_no_other_is_left(operator):
+async def test_a_rejecting_node_is_retried_on_request_or_when_no_other_node_is_left(operator):
     operator.lacking = {"w0"}
     await succeeds(operator, f"{CREATE} --replicas 2 --mount {FOLDER} ok:1")
     operator.lacking = set()

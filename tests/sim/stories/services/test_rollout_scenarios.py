@@ -96,7 +96,7 @@ async def test_a_second_update_takes_over_the_canaries_and_a_rollback_undoes_bot
 
 
 @story()
-async def test_deploying_the_old_revision_during_a_hold_ends_it(stage: Scenario) -> None:
+async def test_deploying_the_old_revision_ends_a_canary_hold(stage: Scenario) -> None:
     service_id = await held(stage, a_spec("web", 3, canary=1, pre_start_seconds=1.0))
 
     await stage.update(service_id, image="ok:1")
@@ -189,7 +189,7 @@ async def test_with_no_more_replicas_than_canaries_nothing_is_held(stage: Scenar
 
 
 @story(workers=2)
-async def test_pre_start_runs_once_per_rollout_under_leaders_that_die(stage: Scenario) -> None:
+async def test_pre_start_runs_once_per_rollout_despite_leader_crashes(stage: Scenario) -> None:
     service_id = await stage.begin_service(a_spec("web", 3, pre_start_seconds=15.0))
     await running_step(stage, service_id)
     await change_leader(stage)
@@ -269,7 +269,7 @@ async def test_a_pre_start_that_takes_too_long_is_stopped_and_the_update_rolled_
 
 
 @story()
-async def test_a_newer_rollout_waits_for_the_end_of_the_step_that_it_supersedes(stage: Scenario) -> None:
+async def test_a_newer_rollout_waits_for_the_superseded_pre_start_step_to_end(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 0, pre_start_seconds=20.0))
     await asyncio.sleep(25.0)
     await stage.update(service_id, image="stubborn:2")

@@ -73,7 +73,7 @@ class Swarm:
     {"flags": "-p 80:80 --replicas 1 --update-order start-first", "left": 1},
     {"flags": "--replicas 3", "left": 2},
 )
-async def test_a_release_that_exits_with_0_fails_a_server_or_a_service_with_further_replicas(operator):
+async def test_an_exit_with_0_fails_the_update_of_a_server_or_of_a_service_with_more_replicas(operator):
     swarm = Swarm(operator)
     await swarm.run("swarm update --task-history-limit 1")
     await swarm.run(f"{CREATE} --restart-condition on-failure {swarm.case['flags']} ok:1")
@@ -95,7 +95,7 @@ async def test_a_release_that_exits_with_0_fails_a_server_or_a_service_with_furt
     {"tool": "stack", "first": "once:1", "ports": 0, "condition": "any", "delay": "24h"},
     {"tool": "compose", "first": "ok:1", "ports": 0, "condition": "on-failure", "delay": "5s"},
 )
-async def test_work_that_exits_with_0_is_released_even_with_a_port(operator):
+async def test_a_one_shot_service_that_exits_with_0_is_updated_even_if_it_has_a_port(operator):
     swarm, case = Swarm(operator), operator.case
     policy = {"condition": case["condition"], "delay": case["delay"]}
     settings = {"ports": ["80:80"] * case["ports"], "deploy": {"restart_policy": policy}}
@@ -143,7 +143,7 @@ async def test_a_wait_ends_when_a_drain_stops_a_task_that_is_not_restarted(opera
 
 
 @story(on_workers, {"history": 5}, {"history": 1})
-async def test_a_nightly_service_stays_done_through_a_drain_and_the_rollback_of_a_label(operator):
+async def test_a_nightly_service_does_not_rerun_after_a_drain_or_the_rollback_of_a_label(operator):
     swarm = Swarm(operator)
     await swarm.run(f"swarm update --task-history-limit {swarm.case['history']}")
     await swarm.run(f"{CREATE} --restart-delay 24h once:1", f"{UPDATE} --image once:2 web")
@@ -214,7 +214,7 @@ async def test_a_global_service_without_restarts_runs_again_once_its_constraint_
 
 
 @story(on_workers)
-async def test_start_finds_a_global_service_exited_although_it_has_left_a_node(operator):
+async def test_start_treats_a_global_service_as_exited_although_it_has_left_a_node(operator):
     swarm = Swarm(operator)
     await swarm.deploy("compose", web={"image": "ok:1", "deploy": {"mode": "global"}})
     await swarm.drain(next(task for task in operator.running() if task.node_id == "w0"))

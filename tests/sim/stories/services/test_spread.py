@@ -74,7 +74,7 @@ async def partition(operator: MemberOperator, node: str, seconds: float) -> None
 
 
 @story(on_workers)
-async def test_replicas_that_all_crash_for_a_while_stay_apart(operator: MemberOperator) -> None:
+async def test_replicas_that_all_crash_for_a_while_stay_on_different_nodes(operator: MemberOperator) -> None:
     await create(operator, "web", "--replicas 3")
 
     behave(operator, CRASHING)
@@ -88,7 +88,7 @@ async def test_replicas_that_all_crash_for_a_while_stay_apart(operator: MemberOp
 
 
 @story(on_workers, {"replicas": 1}, {"replicas": 3})
-async def test_a_replica_leaves_a_node_where_only_it_fails_without_any_history(
+async def test_a_replica_leaves_a_node_where_only_it_fails_even_without_task_history(
     operator: MemberOperator,
 ) -> None:
     await run(operator, "swarm update --task-history-limit 0")
@@ -136,7 +136,9 @@ async def test_a_zone_keeps_its_replica_through_scaling_and_the_loss_of_a_node(
 
 
 @story(on_workers)
-async def test_a_service_with_data_is_scaled_down_by_its_nodes_alone(operator: MemberOperator) -> None:
+async def test_scaling_down_a_service_with_data_ignores_its_spread_preference(
+    operator: MemberOperator,
+) -> None:
     await label_zones(operator, "abb")
     await create(operator, "web", f"--replicas 4 {BY_ZONE} {VOLUME}")
     await run(operator, "node update --label-add zone=b w0")
@@ -166,7 +168,9 @@ async def test_an_update_keeps_a_replica_in_a_zone_with_room_for_one(operator: M
 
 
 @story(on_workers)
-async def test_a_parallel_update_stays_even_beside_a_slow_pull(operator: MemberOperator) -> None:
+async def test_a_parallel_update_keeps_replicas_evenly_spread_despite_a_slow_pull(
+    operator: MemberOperator,
+) -> None:
     await create(operator, "web", "--replicas 6 --update-parallelism 2")
     behave(operator, Behaviour(prepare_seconds=15, start_seconds=1), "w0")
 
@@ -196,7 +200,9 @@ async def test_automatic_rebalancing_moves_nothing_to_a_node_whose_task_returns(
     {"flags": "--pin-volumes", "end": "power"},
     {"flags": "", "end": "crash"},
 )
-async def test_a_pending_replica_does_not_take_the_room_of_a_task_with_data(operator: MemberOperator) -> None:
+async def test_a_pending_replica_does_not_take_the_resources_of_a_restarting_task_with_data(
+    operator: MemberOperator,
+) -> None:
     await create(operator, "web", "--replicas 2 --reserve-memory 5G")
     await create(operator, "db", f"{operator.case['flags']} {VOLUME} --reserve-memory 5G")
     await run(operator, "service scale -d web=3")
@@ -216,7 +222,7 @@ async def test_a_pending_replica_does_not_take_the_room_of_a_task_with_data(oper
 
 
 @story(on_workers, {"availability": "drain"}, {"availability": "pause"})
-async def test_a_task_that_has_left_its_own_data_does_not_take_the_room_of_another(
+async def test_a_task_displaced_from_its_data_does_not_take_the_resources_of_another_with_data(
     operator: MemberOperator,
 ) -> None:
     await create(operator, "db", f"--pin-volumes {VOLUME} --reserve-memory 5G")
@@ -233,7 +239,9 @@ async def test_a_task_that_has_left_its_own_data_does_not_take_the_room_of_anoth
 
 
 @story(on_workers)
-async def test_a_task_with_data_that_is_not_restarted_frees_its_room(operator: MemberOperator) -> None:
+async def test_a_task_with_data_that_is_not_restarted_frees_its_reserved_resources(
+    operator: MemberOperator,
+) -> None:
     await create(operator, "db", f"--pin-volumes {VOLUME} --reserve-memory 5G --restart-condition none")
     await create(operator, "web", "-d --replicas 3 --reserve-memory 5G")
 
@@ -244,7 +252,9 @@ async def test_a_task_with_data_that_is_not_restarted_frees_its_room(operator: M
 
 
 @story(on_workers, {"seconds": 10}, {"seconds": 45})
-async def test_a_task_with_data_is_awaited_for_30_seconds_on_a_full_network(operator: MemberOperator) -> None:
+async def test_a_partitioned_task_with_data_keeps_its_address_for_30_seconds_on_a_full_network(
+    operator: MemberOperator,
+) -> None:
     await run(operator, "network create -d overlay --subnet 10.9.0.0/29 back")
     await create(operator, "db", f"--network back {VOLUME}")
     await create(operator, "web", "--network back --replicas 2")
@@ -259,7 +269,9 @@ async def test_a_task_with_data_is_awaited_for_30_seconds_on_a_full_network(oper
 
 
 @story(on_workers, {"seconds": 40}, {"seconds": 58})
-async def test_a_task_with_data_returns_until_its_stand_in_is_prepared(operator: MemberOperator) -> None:
+async def test_a_partitioned_task_with_data_may_return_until_its_replacement_is_prepared(
+    operator: MemberOperator,
+) -> None:
     await create(operator, "db", VOLUME)
     (task,) = tasks_of(operator, "db")
     behave(operator, Behaviour(prepare_seconds=20))

@@ -26,7 +26,7 @@ def exit_code(operator, task):
 
 
 @story(swarm, {"case": ""}, {"case": "--restart-max-attempts 3"})
-async def test_a_stopped_service_keeps_its_failures_within_the_limit_and_they_do_not_hinder_its_start(
+async def test_a_stopped_service_keeps_failed_tasks_within_the_history_limit_and_can_still_start(
     operator,
 ):
     def set_behaviour(behaviour):
@@ -106,7 +106,7 @@ async def test_a_successor_waits_out_the_grace_period_despite_a_rollback_and_a_n
 
 
 @story(swarm)
-async def test_a_shorter_grace_period_cuts_no_running_task_short_and_the_command_says_so(operator):
+async def test_a_shorter_grace_period_does_not_apply_to_running_tasks_and_the_command_says_so(operator):
     await succeeds(operator, f"{CREATE} --stop-grace-period 60s ok:1")
     (old,) = operator.running()
 
@@ -136,7 +136,7 @@ async def test_a_new_stop_signal_applies_to_old_tasks_only_if_the_image_is_uncha
 
 
 @story(swarm, stop_seconds=0.0)
-async def test_a_user_is_told_of_late_stop_settings_before_the_service_changes(operator):
+async def test_a_user_is_warned_that_stop_settings_apply_late_before_the_service_changes(operator):
     await succeeds(operator, f"{CREATE} ok:1")
     images = {}
 

@@ -84,7 +84,7 @@ async def test_replicas_that_hang_together_are_all_replaced_one_at_a_time(operat
 
 
 @story(replicas)
-async def test_a_slot_that_never_starts_delays_the_others_only_for_a_while(operator):
+async def test_a_slot_that_never_starts_delays_other_replacements_only_for_a_limited_time(operator):
     tasks = operator.running()
     start_as(operator, NEVER_HEALTHY)
 
@@ -119,7 +119,7 @@ async def test_a_new_task_that_turns_unhealthy_pauses_its_update(operator):
 
 
 @story(replicas, managers=1)
-async def test_without_a_leader_the_task_runs_until_one_can_replace_it(operator):
+async def test_without_a_leader_an_unhealthy_task_keeps_running_until_it_can_be_replaced(operator):
     (manager,), (task, *_) = operator.world.manager_names, operator.running()
     operator.world.crash(manager)
 

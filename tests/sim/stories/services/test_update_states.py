@@ -53,7 +53,7 @@ def table():
     return {(row[0], state): cell for row in rows for state, cell in zip(states, row[1:], strict=True)}
 
 
-def test_the_table_has_a_cell_for_each_state_and_event():
+def test_the_update_state_table_covers_every_state_and_event():
     assert table().keys() == {(event, state) for event in EVENTS for state in STATES}
     assert set(STATES) == {word_of(pb.UpdateState, state) for state in pb.UpdateState.values() if state}
 
@@ -92,7 +92,7 @@ def outcome(before, after, exit_status):
 @story(
     on_workers, *({"state": state, "event": event, "cell": cell} for (event, state), cell in table().items())
 )
-async def test_an_event_has_the_effect_that_the_manual_gives(operator):
+async def test_each_update_event_has_the_effect_documented_in_the_manual(operator):
     state, event, cell = operator.case.values()
     await operator.run("secret create key FILE")
     await operator.run(

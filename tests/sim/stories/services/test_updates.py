@@ -62,7 +62,7 @@ async def test_a_release_that_fails_late_is_rolled_back_whatever_changes_meanwhi
 
 
 @story(on_workers)
-async def test_a_release_is_monitored_if_scaling_leaves_only_a_slot_that_it_has_added(operator):
+async def test_a_release_is_still_monitored_if_scaling_leaves_only_a_newly_added_slot(operator):
     await operator.run(f"{CREATE} {WATCHED} --replicas 1 --stop-grace-period 10s slowstop:1")
     await operator.until_at_rest()
 
@@ -76,7 +76,7 @@ async def test_a_release_is_monitored_if_scaling_leaves_only_a_slot_that_it_has_
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_with_random_harmless_changes_no_release_that_fails_in_its_monitor_time_completes(seed):
+def test_random_harmless_changes_never_let_a_failing_release_complete(seed):
     assert play(schedule_of("release", seed)).violations == []
 
 
@@ -110,7 +110,7 @@ async def test_the_advised_command_clears_the_warning_of_an_automatic_rollback(o
 
 
 @story(on_workers)
-async def test_a_rollback_keeps_a_budget_that_is_off(operator):
+async def test_a_rollback_keeps_a_disabled_disruption_budget_disabled(operator):
     await operator.run(f"{CREATE} --replicas 3 --max-unavailable 0 ok:1")
     await operator.until_at_rest()
     await operator.run("service update --no-resolve-image --max-unavailable off --image ok:2 web")
@@ -138,7 +138,7 @@ async def test_relaxing_a_budget_as_advised_keeps_the_monitor_and_the_stack_roll
 
 
 @story(on_workers)
-async def test_an_update_that_its_budget_blocks_forever_is_warned_of_and_is_a_problem(operator):
+async def test_an_update_blocked_forever_by_its_budget_gets_a_warning_and_is_listed_as_a_problem(operator):
     created = await operator.run(f"{CREATE} --replicas 3 --max-unavailable 0 ok:1")
     assert "with --max-unavailable 0, no update can replace a running task" in created.stderr
     await operator.until_at_rest()
@@ -172,7 +172,7 @@ async def test_an_update_whose_new_task_never_gets_healthy_becomes_a_problem(ope
 
 
 @story(on_workers)
-async def test_status_names_a_start_and_a_rollback_and_says_that_all_is_well_only_afterwards(operator):
+async def test_status_lists_a_start_and_a_rollback_in_progress_and_reports_no_problems_only_after(operator):
     async def check(line, under_way):
         await operator.run(line)
         await asyncio.sleep(0.5)
@@ -189,7 +189,7 @@ async def test_status_names_a_start_and_a_rollback_and_says_that_all_is_well_onl
 
 
 @story(on_workers)
-async def test_every_display_names_the_old_task_that_does_not_end_and_its_node(operator):
+async def test_every_progress_display_names_an_old_task_that_does_not_stop_and_its_node(operator):
     await operator.run(f"{CREATE} --stop-grace-period 1h --constraint node.hostname==w1 slowstop:1")
     await operator.until_at_rest()
     cause = f"waits for the end of task {operator.running()[0].id[:12]} on w1"
@@ -245,7 +245,7 @@ async def test_a_drain_that_leaves_a_replica_without_a_node_does_not_roll_a_good
 
 
 @story(on_workers, {"availability": "drain"}, {"availability": "active"})
-async def test_a_pending_replica_does_not_keep_a_new_secret_from_the_others(operator):
+async def test_a_pending_replica_does_not_delay_a_new_secret_for_the_other_replicas(operator):
     await run_all(
         operator,
         "secret create password FILE",
@@ -297,7 +297,7 @@ async def test_a_global_update_continues_when_its_stuck_node_is_paused(operator)
     {"flags": "--mode global"},
     {"flags": "--replicas 3 --max-unavailable 0"},
 )
-async def test_a_new_secret_reaches_the_tasks_behind_a_canary_in_the_order_start_first(operator):
+async def test_a_new_secret_reaches_non_canary_tasks_in_start_first_order(operator):
     flags = f"{operator.case['flags']} --secret password --update-canary 1 --update-order start-first"
     await run_all(
         operator,
@@ -314,7 +314,7 @@ async def test_a_new_secret_reaches_the_tasks_behind_a_canary_in_the_order_start
 
 
 @story(on_workers)
-async def test_a_start_first_task_behind_a_canary_stays_if_its_successor_fails_with_a_new_secret(operator):
+async def test_a_start_first_non_canary_task_stays_if_its_replacement_fails_with_a_new_secret(operator):
     flags = "--replicas 3 --secret password --update-canary 1 --update-order start-first"
     await run_all(
         operator,
