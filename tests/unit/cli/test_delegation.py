@@ -176,7 +176,7 @@ def test_a_very_large_completion_is_not_delegated(daemon: FakeDaemon) -> None:
     assert not ran([], environment(daemon, **line))
 
 
-def test_a_daemon_whose_installation_was_replaced_runs_nothing(
+def test_a_daemon_whose_installation_was_replaced_runs_no_delegated_command(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert ran(["service", "ls"], environment(daemon))
@@ -186,7 +186,7 @@ def test_a_daemon_whose_installation_was_replaced_runs_nothing(
     assert not ran(["service", "ls"], environment(daemon))
 
 
-def test_nothing_is_run_where_no_daemon_listens_or_an_older_one(daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_nothing_is_delegated_if_the_daemon_is_missing_or_older(daemon: FakeDaemon, tmp_path: Path) -> None:
     older = FakeDaemon(tmp_path / "older.sock")
     with serving(older):
         assert not ran(["service", "ls"], environment(older))

@@ -38,7 +38,7 @@ def process(*args: str, **environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_no_daemon_is_told_with_its_address(tmp_path: Path) -> None:
+def test_an_unreachable_daemon_is_reported_with_its_address(tmp_path: Path) -> None:
     for host in (str(tmp_path / "s.sock"), f"unix://{tmp_path / 's.sock'}"):
         result = run("-H", host, "node", "ls")
 
@@ -104,13 +104,13 @@ def test_hosts_that_are_no_socket_are_refused() -> None:
         ),
     ],
 )
-def test_mistakes_are_told_as_docker_does(args: tuple[str, ...], code: int, text: str) -> None:
+def test_usage_errors_are_reported_as_in_docker(args: tuple[str, ...], code: int, text: str) -> None:
     result = run(*args)
 
     assert (result.exit_code, result.stdout, result.stderr) == (code, "", text)
 
 
-def test_noun_alone_prints_its_help() -> None:
+def test_a_command_group_without_a_subcommand_prints_its_help() -> None:
     result = run("service")
 
     assert result.exit_code == 0
@@ -119,7 +119,7 @@ def test_noun_alone_prints_its_help() -> None:
 
 
 @pytest.mark.parametrize("verb", ["create", "update"])
-def test_every_flag_of_a_service_has_a_subject_and_the_common_ones_come_first(verb: str) -> None:
+def test_every_service_flag_has_a_help_section_and_common_flags_come_first(verb: str) -> None:
     _, first, common, *others = re.split(r"^(\w.*):$", run("service", verb, "--help").stdout, flags=re.M)
 
     assert first == "Common Options" and "--replicas" in common and "--sysctl" not in common
@@ -163,7 +163,7 @@ def test_help_lists_the_flag_args_and_not_the_positional_arguments() -> None:
     assert "--args command" in update
 
 
-def test_help_says_when_a_create_is_done() -> None:
+def test_help_explains_when_a_create_command_returns() -> None:
     result = run("service", "create", "--help")
 
     assert "Waits until all tasks run" in result.stdout
@@ -253,7 +253,7 @@ def test_completion_offers_commands_and_flags() -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("words", ["service ls", "service ls --help"])
-def test_output_that_finds_no_room_is_told_in_a_line(daemon: FakeDaemon, words: str) -> None:
+def test_a_full_output_device_is_reported_in_one_line(daemon: FakeDaemon, words: str) -> None:
     command = [sys.executable, "-m", "swarmlet", *words.split()]
 
     with Path("/dev/full").open("w") as full:
@@ -292,7 +292,7 @@ def test_a_forced_ascii_locale_prints_utf_8(daemon):
     assert "café" in result.stdout
 
 
-def test_output_that_nobody_reads_any_more_is_no_error(daemon: FakeDaemon) -> None:
+def test_a_closed_output_pipe_is_no_error(daemon: FakeDaemon) -> None:
     command = f"'{sys.executable}' -m swarmlet service create --help | head -n 1"
 
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, timeout=60, check=False)
@@ -304,7 +304,7 @@ def test_output_that_nobody_reads_any_more_is_no_error(daemon: FakeDaemon) -> No
 @pytest.mark.integration
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
 @pytest.mark.parametrize("words", ["service ls", "service create nginx"])
-def test_a_command_does_its_work_with_closed_streams(daemon: FakeDaemon, words: str, closed: str) -> None:
+def test_a_command_works_with_closed_standard_streams(daemon: FakeDaemon, words: str, closed: str) -> None:
     daemon.watch = [seen(service(replicas=0), snapshot=True)]
     command = f"'{sys.executable}' -m swarmlet {words} {closed}"
     environment = {**os.environ, "SWARMLET_HOST": f"unix://{daemon.socket}"}
@@ -338,9 +338,7 @@ main()
         *("swarmlet.cli.commands.service.group", "google.protobuf.descriptor", "swarmlet.client.client"),
     ],
 )
-def test_ctrl_c_while_a_command_is_imported_ends_it_in_silence(
-    daemon: FakeDaemon, completed: str, imported: str
-) -> None:
+def test_ctrl_c_during_imports_exits_silently(daemon: FakeDaemon, completed: str, imported: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", INTERRUPTED, imported, *([] if completed else ["service", "ls"])],
         capture_output=True,
@@ -354,7 +352,7 @@ def test_ctrl_c_while_a_command_is_imported_ends_it_in_silence(
 
 
 @pytest.mark.integration
-def test_ctrl_c_shows_no_code_of_a_command_whenever_it_comes() -> None:
+def test_ctrl_c_at_any_moment_prints_no_traceback_of_the_command() -> None:
     """Only the interpreter's own start may answer with a traceback: nothing of the program runs yet."""
     ends, seconds = [_interrupted(0)], 0.0
     # Until one has ended before it was interrupted, which takes longer beside other work. A starting
@@ -384,7 +382,7 @@ def _interrupted(seconds: float) -> tuple[int, str]:
 @pytest.mark.integration
 @pytest.mark.parametrize("completed", ["", "swarmlet service rm "])
 @pytest.mark.parametrize("is_delegated", [True, False])
-def test_ctrl_c_while_a_daemon_is_silent_ends_a_command_in_silence(
+def test_ctrl_c_while_the_daemon_does_not_respond_exits_silently(
     tmp_path: Path, completed: str, is_delegated: bool
 ) -> None:
     environment = shell_environment(tmp_path / "s.sock", completed)
@@ -434,7 +432,7 @@ def test_registry_credentials_are_sent_only_when_asked(daemon: FakeDaemon, tmp_p
     ("line", "name"),
     [("status --all=false", "shows_all"), ("service history web --no-trunc=false", "no_trunc")],
 )
-def test_a_switch_that_is_set_to_false_is_off(line: str, name: str) -> None:
+def test_a_boolean_flag_set_to_false_is_off(line: str, name: str) -> None:
     command, words = cli, line.split()
     while isinstance(command, Group):
         command = command.get_command(click.Context(command), words.pop(0))

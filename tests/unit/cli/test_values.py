@@ -21,7 +21,7 @@ from swarmlet.cli import values
         (".5s", 500_000_000),
     ],
 )
-def test_durations_read_as_go_reads_them(text: str, nanoseconds: int) -> None:
+def test_durations_are_parsed_as_in_go(text: str, nanoseconds: int) -> None:
     assert values.parse_duration(text) == nanoseconds
 
 
@@ -35,7 +35,7 @@ def test_durations_read_as_go_reads_them(text: str, nanoseconds: int) -> None:
         ("300000000h", 'time: invalid duration "300000000h"'),
     ],
 )
-def test_wrong_durations_are_refused_in_gos_words(text: str, reason: str) -> None:
+def test_invalid_durations_are_refused_with_gos_error_messages(text: str, reason: str) -> None:
     with pytest.raises(ValueError, match="time") as raised:
         values.parse_duration(text)
 
@@ -50,7 +50,7 @@ def test_a_printed_duration_reads_back_the_same(nanoseconds: int) -> None:
 
 @pytest.mark.integration
 @given(st.text(max_size=20))
-def test_any_text_is_a_duration_or_a_value_error(text: str) -> None:
+def test_any_text_parses_as_a_duration_or_raises_value_error(text: str) -> None:
     try:
         parsed = values.parse_duration(text)
     except ValueError:
@@ -68,7 +68,7 @@ def test_durations_print_as_go_prints_them(nanoseconds: int, text: str) -> None:
 
 
 @given(st.integers(min_value=0, max_value=2**20), st.sampled_from(["", "k", "M", "g", "Ki", "mb", "GiB"]))
-def test_sizes_are_binary_whatever_the_unit_is_called(number: int, unit: str) -> None:
+def test_sizes_are_binary_regardless_of_the_unit_suffix(number: int, unit: str) -> None:
     power = {"": 0, "k": 1, "m": 2, "g": 3}[unit[:1].lower()]
 
     if unit == "Ki":
@@ -80,7 +80,7 @@ def test_sizes_are_binary_whatever_the_unit_is_called(number: int, unit: str) ->
 
 @pytest.mark.integration
 @given(st.text(max_size=12))
-def test_any_text_is_a_size_or_a_value_error(text: str) -> None:
+def test_any_text_parses_as_a_size_or_raises_value_error(text: str) -> None:
     try:
         size = values.parse_bytes(text)
     except ValueError as error:
@@ -90,17 +90,17 @@ def test_any_text_is_a_size_or_a_value_error(text: str) -> None:
 
 
 @pytest.mark.parametrize(("text", "nano"), [("0.5", 500_000_000), ("2", 2_000_000_000), ("1/4", 250_000_000)])
-def test_cpus_are_exact(text: str, nano: int) -> None:
+def test_cpu_values_are_parsed_without_rounding(text: str, nano: int) -> None:
     assert values.parse_cpus(text) == nano
 
 
 @pytest.mark.parametrize("text", ["1e999999999", "1e-999999999", "9" * 30, "0x10", "1e20", "", "1/0"])
-def test_cpus_that_no_machine_has_are_refused_at_once(text: str) -> None:
+def test_absurdly_large_cpu_values_are_refused_immediately(text: str) -> None:
     with pytest.raises(ValueError, match=r"failed to parse|too precise"):
         values.parse_cpus(text)
 
 
-def test_more_digits_of_a_cpu_than_a_billionth_are_refused() -> None:
+def test_cpu_values_finer_than_a_billionth_are_refused() -> None:
     with pytest.raises(ValueError, match="too precise"):
         values.parse_cpus("0.0000000001")
 
@@ -122,7 +122,7 @@ def test_more_digits_of_a_cpu_than_a_billionth_are_refused() -> None:
         (86400 * 365 * 3, "3 years"),
     ],
 )
-def test_ages_are_told_in_dockers_words(seconds: float, words: str) -> None:
+def test_ages_are_formatted_as_in_docker(seconds: float, words: str) -> None:
     assert values.human_duration(seconds) == words
 
 
@@ -146,5 +146,5 @@ def test_since_takes_ages_dates_and_unix_seconds() -> None:
         ("localhost:5000/app", "localhost:5000/app"),
     ],
 )
-def test_images_are_shown_as_people_write_them(image: str, shown: str) -> None:
+def test_images_are_shown_in_their_short_form(image: str, shown: str) -> None:
     assert values.familiar_image(image) == shown

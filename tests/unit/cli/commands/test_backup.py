@@ -43,7 +43,7 @@ def repository(run):
     run(f"swarm update --backup-to {URL} --backup-secret backups")
 
 
-def test_new_repository_is_tried_at_once(cluster, run, repository):
+def test_a_new_repository_is_checked_immediately(cluster, run, repository):
     run("swarm update --backup-keep daily=7,yearly=1")
 
     stored = cluster.view.cluster()
@@ -115,7 +115,7 @@ def test_the_secret_and_repository_cannot_be_removed_while_backups_use_them(run,
     run("secret rm backups")
 
 
-def test_policy_of_a_stack_is_shown_and_outlasts_dockers_client(cluster, run, repository):
+def test_a_stacks_backup_policy_is_shown_and_survives_an_update_by_dockers_client(cluster, run, repository):
     run("stack deploy --detach -c - shop", stdin=STACK)
     spec = cluster.service("shop_db").spec
     from_docker = pb.ServiceSpec(name=spec.name)
@@ -136,7 +136,7 @@ def test_policy_of_a_stack_is_shown_and_outlasts_dockers_client(cluster, run, re
 
 
 @pytest.mark.integration
-def test_all_services_are_queued_however_many(cluster, run, repository):
+def test_backups_are_queued_for_any_number_of_services(cluster, run, repository):
     for number in range(30):
         run(f"{CREATE.replace('db', f'db{number}')} {DAILY} postgres")
 
@@ -145,7 +145,9 @@ def test_all_services_are_queued_however_many(cluster, run, repository):
     assert all(service.backup_status.HasField("queued_at") for service in cluster.view.services)
 
 
-def test_database_replaces_own_commands_and_is_rehearsed_on_request(cluster, run, repository):
+def test_the_database_option_replaces_custom_commands_and_is_restore_tested_on_request(
+    cluster, run, repository
+):
     run(f"{CREATE} {DAILY} --backup-command dump --backup-restore-command load postgres")
 
     run("service update --detach --backup-database postgres db")
@@ -169,7 +171,7 @@ def test_a_rollback_keeps_the_present_backup_settings(run, cluster, repository, 
 
 
 @pytest.mark.parametrize("command", ["backup ls", "backup now --detach"])
-def test_data_without_a_backup_is_named_until_it_has_one_or_needs_none(run, repository, command):
+def test_data_without_a_backup_is_reported_until_it_is_backed_up_or_exempted(run, repository, command):
     run(f"{CREATE} --mount source=cache,target=/cache postgres")
     assert "no backup of the volumes cache, data of db" in run(command)
 
@@ -204,11 +206,11 @@ def test_comment_after_a_credential_is_refused(run, repository, value):
 
 
 @pytest.mark.parametrize("value", ["a#b", "'a # b'", """'"correct horse"  # noted'"""])
-def test_number_sign_may_be_part_of_a_password(run, repository, value):
+def test_a_hash_sign_may_be_part_of_a_password(run, repository, value):
     run("secret update backups -", stdin=SECRET.replace("one", value))
 
 
-def test_a_path_of_the_node_is_named_as_lacking_a_backup(run, repository):
+def test_a_host_path_without_a_backup_is_reported(run, repository):
     binds = ("/srv/blog,target=/data", "/srv/conf,target=/conf,readonly", "/var/log,target=/logs")
     mounts = " ".join(f"--mount type=bind,source={bind}" for bind in binds)
     run(f"service create --detach --name blog {mounts} mariadb")

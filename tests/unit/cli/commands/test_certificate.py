@@ -104,7 +104,7 @@ SAVED = {
 
 @pytest.mark.integration
 @pytest.mark.parametrize("form", SAVED)
-def test_files_as_people_save_them_give_the_same_certificate(cluster, form):
+def test_common_variations_of_the_certificate_files_give_the_same_certificate(cluster, form):
     result = add(cluster, *SAVED[form])
 
     assert (result.exit_code, result.output) == (0, "*.example.com\n")
@@ -133,7 +133,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("reason", REFUSED)
-def test_what_clients_could_not_accept_is_refused(cluster, reason):
+def test_a_certificate_that_clients_would_reject_is_refused(cluster, reason):
     result = add(cluster, *REFUSED[reason])
 
     assert result.exit_code == 1 and reason in result.stderr
@@ -144,7 +144,7 @@ def test_missing_chain_gets_a_warning(cluster):
     assert "issuer, Test Issuer, is missing" in add(cluster, LEAF.pem, LEAF.key_pem).stderr
 
 
-def test_keys_are_in_nothing_that_users_can_read(cluster):
+def test_private_keys_appear_in_no_user_readable_output(cluster):
     async def read_everything():
         control = cluster.fixture.control
         streams = (control.watch(pb.WatchRequest()), control.events(pb.EventsRequest(since={"seconds": 1})))
@@ -193,14 +193,14 @@ def test_renew_ends_a_backoff_unless_the_authority_has_set_it(cluster, rate_limi
     assert certificate_for(cluster.view, "shop.example.com").HasField("failure") == rate_limited
 
 
-def test_root_signs_for_any_name_but_those_of_nodes(cluster):
+def test_the_swarm_root_ca_signs_any_name_except_node_names(cluster):
     assert cluster.run("certificate", "sign", "*.Bücher.example").stdout == "*.xn--bcher-kva.example\n"
     for name in ("swarm-manager", "SWARM-WORKER.", "a" * 25, "*", "a b", "", "*.*.example.com"):
         assert cluster.run("certificate", "sign", name).exit_code == 1, name
     assert [each.spec.source for each in cluster.view.certificates] == [pb.CERTIFICATE_SOURCE_SWARM]
 
 
-def test_settings_change_one_at_a_time(cluster):
+def test_each_acme_setting_can_be_changed_independently(cluster):
     Path("root.crt").write_bytes(der(ROOT))
 
     for flags in (

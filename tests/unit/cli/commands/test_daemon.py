@@ -26,7 +26,7 @@ main()
 """
 
 
-def test_the_daemon_ends_although_a_call_to_the_engine_does_not() -> None:
+def test_the_daemon_exits_although_an_engine_call_hangs() -> None:
     done = subprocess.run(
         [sys.executable, "-c", A_DAEMON_WITH_A_THREAD_THAT_WAITS],
         capture_output=True,

@@ -48,12 +48,12 @@ def test_a_lost_image_is_named_and_a_restore_does_not_wait_for_its_services(clus
     assert [line.partition(":")[0] for line in _wait_for_services(client, 3600)] == ["service web"]
 
 
-def test_a_swarm_without_engines_takes_no_image(cluster):
+def test_a_swarm_without_engines_refuses_an_image_push(cluster):
     assert "no node can take an image" in cluster.run("image", "push", "shop").stderr
 
 
 @pytest.mark.parametrize(("named", "expected"), [("nginx:1", "nginx:1"), ("example.com/shop:1", NAME)])
-def test_a_deployment_keeps_a_pushed_image_only_as_a_build_of_the_files(cluster, tmp_path, named, expected):
+def test_a_deployment_keeps_a_pushed_image_only_if_the_files_build_it(cluster, tmp_path, named, expected):
     file = tmp_path / "compose.yaml"
     file.write_text(f"services: {{web: {{image: '{named}'}}}}")
     up = ("compose", "-f", str(file), "-p", "shop", "up", "-d")
@@ -65,7 +65,9 @@ def test_a_deployment_keeps_a_pushed_image_only_as_a_build_of_the_files(cluster,
     assert cluster.service("shop_web").spec.task_template.container_spec.image == expected
 
 
-def test_a_deployment_without_a_build_keeps_the_built_image_of_a_step(cluster, tmp_path, monkeypatch):
+def test_a_deployment_without_a_build_keeps_the_built_image_of_a_pre_start_step(
+    cluster, tmp_path, monkeypatch
+):
     file = tmp_path / "compose.yaml"
     file.write_text(
         "services: {app: {image: shop, build: .}, "

@@ -14,7 +14,7 @@ def test_inspect_prints_one_array_in_the_order_of_its_arguments(cluster):
     assert json.loads(cluster.run("inspect", "net", "web").stdout) == own
 
 
-def test_a_template_reaches_the_id_of_a_network_by_both_names(cluster):
+def test_a_template_can_read_a_network_id_under_both_field_names(cluster):
     network_id = cluster.run("network", "create", "net").stdout.strip()
 
     assert cluster.run(*NETWORK, "-f", "{{.ID}} {{.Id}}").stdout.split() == [network_id] * 2

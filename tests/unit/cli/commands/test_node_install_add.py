@@ -44,7 +44,7 @@ def test_a_reinstalled_manager_joins_after_its_former_node_has_lost_its_vote(ser
 @pytest.mark.integration
 @pytest.mark.parametrize(("name", "address"), [("node3", "10.0.0.9"), ("node9", "10.0.0.3")])
 @pytest.mark.parametrize("changes", range(1, 6))
-def test_a_replacement_by_name_or_address_finishes_after_any_interruption(
+def test_replacing_a_node_by_name_or_address_finishes_after_any_interruption(
     servers, lost, name, address, changes
 ):
     servers.by_address[address], servers.changes_left = Server(name), changes
@@ -59,7 +59,7 @@ def test_a_replacement_by_name_or_address_finishes_after_any_interruption(
 
 
 @pytest.mark.parametrize("state", [pb.NODE_STATE_UNKNOWN, pb.NODE_STATE_DOWN])
-def test_the_entry_of_an_unfinished_join_is_neither_awaited_nor_taken_for_the_former_node(
+def test_an_unfinished_joins_node_entry_is_neither_awaited_nor_mistaken_for_the_old_node(
     servers, lost, monkeypatch, state
 ):
     monkeypatch.setattr(replace, "_DOWN_TIMEOUT_SECONDS", 0.0)
@@ -78,7 +78,7 @@ def test_the_entry_of_an_unfinished_join_is_neither_awaited_nor_taken_for_the_fo
 
 
 @pytest.mark.parametrize(("role", "token"), [(WORKER, "worker"), (MANAGER, "manager")])
-def test_an_expired_member_returns_as_itself_with_the_token_of_its_role(servers, role, token):
+def test_a_member_with_an_expired_certificate_rejoins_under_its_id_with_its_roles_token(servers, role, token):
     servers.node(1), servers.node(2)
     node = servers.node(3, role, is_down=True, labels={"disk": "ssd"})
     server = servers.by_address["10.0.0.3"] = Server("node3", node.id, is_installed=True, has_expired=True)
@@ -107,7 +107,7 @@ def test_an_expired_member_that_cannot_renew_is_not_waited_for(servers, monkeypa
     assert result.exit_code == 1 and "If it runs 0.6 or older" in result.output
 
 
-def test_a_given_role_wins_over_that_of_the_former_node(servers, lost):
+def test_an_explicit_role_overrides_the_role_of_the_former_node(servers, lost):
     servers.by_address["10.0.0.3"] = Server("node3")
 
     servers.run("node add --role worker root@10.0.0.3")
@@ -155,7 +155,7 @@ def test_an_unrelated_down_manager_is_a_warning_and_no_failure(servers, lost):
 
 
 @pytest.mark.parametrize("passes", [True, False])
-def test_only_a_fault_of_the_network_that_lasts_is_a_failure(servers, monkeypatch, passes):
+def test_only_a_persistent_network_fault_fails_the_command(servers, monkeypatch, passes):
     manager, reports = servers.node(1), servers.cluster.fixture.reports.reports
     servers.by_address["10.0.0.4"] = Server("node4")
     report = pb.NetworkReport(errors=["no manager has told this node of its networks yet"])
@@ -174,7 +174,7 @@ def test_only_a_fault_of_the_network_that_lasts_is_a_failure(servers, monkeypatc
     assert (result.exit_code, "no manager has told" in result.output) == ((0, False) if passes else (1, True))
 
 
-def test_a_node_that_is_gone_but_not_down_yet_is_no_failure(servers, monkeypatch):
+def test_an_unreachable_node_not_yet_marked_down_does_not_fail_the_command(servers, monkeypatch):
     servers.node(1)
     former, pauses = servers.node(2, WORKER), []
     servers.by_address["10.0.0.4"] = Server("node4")
@@ -194,7 +194,7 @@ def test_a_node_that_is_gone_but_not_down_yet_is_no_failure(servers, monkeypatch
     assert servers.run("node add root@10.0.0.4").exit_code == 0
 
 
-def test_a_name_that_a_ready_node_has_too_replaces_nothing(servers, lost):
+def test_no_node_is_replaced_if_a_ready_node_has_the_same_name(servers, lost):
     servers.node(4, WORKER, name="node3")
     servers.by_address["10.0.0.5"] = Server("node3")
 

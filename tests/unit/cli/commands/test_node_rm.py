@@ -55,7 +55,7 @@ def test_a_dead_manager_is_removed_and_its_host_is_cleaned_when_it_comes_back(se
     assert servers.by_address["10.0.0.3"] == Server("node3", is_installed=False)
 
 
-def test_the_host_that_has_taken_a_dead_nodes_name_and_address_is_left_alone(servers):
+def test_a_host_that_reuses_a_dead_nodes_name_and_address_is_not_uninstalled(servers):
     servers.node(1), servers.node(2)
     dead, successor = servers.node(3, is_down=True), servers.node(3)
 
@@ -75,7 +75,7 @@ def test_cleaning_a_host_removes_no_down_node_that_only_has_its_name(servers):
     assert result.exit_code == 0 and "debian 10.0.0.2 down" in servers.nodes()
 
 
-def test_the_majority_is_kept_even_with_force_and_dead_managers_go_first(servers):
+def test_quorum_is_kept_even_with_force_and_dead_managers_are_removed_first(servers):
     servers.node(1), servers.node(2)
     dead = servers.node(3, is_down=True)
 
@@ -85,7 +85,7 @@ def test_the_majority_is_kept_even_with_force_and_dead_managers_go_first(servers
     assert servers.nodes() == TWO[:1]
 
 
-def test_the_last_node_and_the_last_manager_are_refused(servers):
+def test_removing_the_last_node_or_the_last_manager_is_refused(servers):
     servers.node(1)
     assert "swarm leave --force" in refusal_of(servers, "node rm --uninstall --force node1")
 
@@ -93,13 +93,13 @@ def test_the_last_node_and_the_last_manager_are_refused(servers):
     assert "node promote" in refusal_of(servers, "node rm --uninstall node1")
 
 
-def test_a_ready_node_whose_host_is_not_reached_is_refused(servers, third):
+def test_removing_a_ready_node_whose_host_is_unreachable_is_refused(servers, third):
     del servers.by_address["10.0.0.3"]
 
     assert "reached another way" in refusal_of(servers, "node rm --uninstall node3")
 
 
-def test_a_removal_that_would_cut_this_computer_off_is_refused(servers, third):
+def test_a_removal_that_would_disconnect_this_client_is_refused(servers, third):
     del servers.by_address["10.0.0.1"], servers.by_address["10.0.0.2"]
 
     assert "reaches no other manager" in refusal_of(servers, "node rm --uninstall node3")
@@ -119,7 +119,7 @@ def test_claimed_data_is_left_behind_only_with_force(servers, is_down, advice):
     assert servers.nodes() == TWO[:1]
 
 
-def test_dns_records_are_named_before_the_drain(servers, third):
+def test_dns_records_that_point_at_the_node_are_listed_before_the_drain(servers, third):
     servers.run("service create -d --no-resolve-image --name web --route shop.example.com:80 web")
 
     output = servers.run("node rm --uninstall node3").output
@@ -129,7 +129,7 @@ def test_dns_records_are_named_before_the_drain(servers, third):
     )
 
 
-def test_plain_rm_of_a_running_node_points_to_the_flag(servers, third):
+def test_plain_rm_of_a_running_node_suggests_the_uninstall_flag(servers, third):
     servers.node(4, WORKER)
 
     for name in ("node3", "node4"):

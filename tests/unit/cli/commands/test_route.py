@@ -43,7 +43,7 @@ def routes_of(cluster: Cluster, name):
         ("straße.example:80", "xn--strae-oqa.example:80"),
     ],
 )
-def test_a_route_is_stored_as_clients_send_its_name(cluster, given, stored):
+def test_a_route_host_is_stored_in_the_form_that_clients_send(cluster, given, stored):
     create(cluster, "web", "--route", given)
 
     assert routes_of(cluster, "web") == [stored]
@@ -105,7 +105,7 @@ def test_a_name_and_path_belong_to_one_service_also_in_a_rollback(cluster):
 
 
 @pytest.mark.parametrize("port", ["80:8000", "published=443,target=8000,mode=host"])
-def test_routes_and_published_ports_do_not_take_80_and_443_from_each_other(cluster, port):
+def test_routes_and_published_ports_cannot_both_claim_80_and_443(cluster, port):
     create(cluster, "proxy", "--publish", port)
     assert "in use by service 'proxy'" in create(cluster, "web", "--route", "a.test:80").output
 
@@ -122,13 +122,13 @@ def test_host_mode_port_80_is_allowed_if_the_router_has_constraints(cluster):
     assert create(cluster, "proxy", "--publish", "published=80,target=80,mode=host").exit_code == 0
 
 
-def test_a_running_stack_is_written_with_its_routes(cluster):
+def test_an_exported_stack_includes_its_routes(cluster):
     deploy(cluster, old="'a.test/api:80'", new="")
 
     assert "a.test/api:80" in describe("shop", list(cluster.view.services), list(cluster.view.networks), [])
 
 
-def test_routes_are_listed_and_it_is_said_if_no_node_can_serve_them(cluster):
+def test_the_route_list_reports_if_no_node_can_serve_the_routes(cluster):
     create(cluster, "web", "--route", "b.test:80", "--route", "a.test/api:81")
 
     result = cluster.run("route", "ls", "--format", "{{.Name}} {{.Service}} {{.Port}} {{.Certificate}}")
@@ -158,7 +158,7 @@ def test_a_route_moves_between_the_services_of_a_stack_in_one_deployment(cluster
         ("'*:1'", "a wildcard like"),
     ],
 )
-def test_a_stack_with_a_route_that_it_cannot_have_changes_nothing(cluster, new, reason):
+def test_a_stack_with_a_refused_route_changes_nothing(cluster, new, reason):
     create(cluster, "web", "--route", "taken.test:80")
     before = cluster.versions()
 

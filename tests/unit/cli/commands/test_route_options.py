@@ -90,7 +90,7 @@ def test_the_printed_and_the_exported_file_deploy_without_a_change(cluster):
     assert cluster.versions() == before
 
 
-def test_a_dry_run_shows_a_changed_option_and_warns_of_a_route_that_opens(cluster):
+def test_a_dry_run_shows_a_changed_option_and_warns_if_a_route_loses_its_protection(cluster):
     guarded = "services: {app: {image: nginx, x-swarmlet: {routes: [{host: a.test, port: 80%s}]}}}"
     deploy(cluster, guarded % ", allow: 10.0.0.0/8")
 
@@ -98,7 +98,7 @@ def test_a_dry_run_shows_a_changed_option_and_warns_of_a_route_that_opens(cluste
     assert "a.test loses its access rules" in deploy(cluster, guarded % "", "--dry-run").output
 
 
-def test_a_name_that_gets_its_first_route_is_warned_of_losing_the_guarded_paths_of_its_wildcard():
+def test_a_hosts_first_route_warns_that_its_wildcards_protected_paths_no_longer_apply():
     view, service = Tables(), a_service()
     service.spec.endpoint_spec.routes.add(host="*.a.test")
     service.spec.endpoint_spec.routes.add(host="*.a.test", path="/admin").options.allow.append("10.0.0.0/8")
@@ -149,7 +149,7 @@ def test_a_bad_option_is_refused_when_it_is_given(cluster, route, reason):
     assert reason in result.output
 
 
-def test_a_name_with_a_route_of_its_own_escapes_the_options_of_its_wildcard(cluster):
+def test_a_host_with_its_own_route_does_not_inherit_the_options_of_its_wildcard(cluster):
     to_www = "--route=*.a.test,redirect-to=www.a.test"
     assert "redirects to itself" in create(cluster, "web", to_www).output
     assert create(cluster, "web", to_www, "--route=www.a.test/app:80").exit_code == 0
@@ -159,7 +159,7 @@ def test_a_name_with_a_route_of_its_own_escapes_the_options_of_its_wildcard(clus
     assert "the access rules of *.b.test do not apply to route www.b.test" in result.output
 
 
-def test_a_redirect_may_lead_to_a_longer_route_of_its_own_name(cluster):
+def test_a_redirect_may_target_a_longer_path_on_the_same_host(cluster):
     assert (
         create(cluster, "web", "--route=a.test,redirect-to=a.test/app", "--route=a.test/app:80").exit_code
         == 0
@@ -215,7 +215,7 @@ def test_a_password_secret_stays_while_a_route_uses_it(cluster):
     assert "secret not found: users" in cluster.run("service", "rollback", "--detach", "web").output
 
 
-def test_labels_of_traefik_and_a_published_port_beside_a_guard_get_warnings(cluster):
+def test_traefik_labels_and_a_port_that_bypasses_access_rules_get_warnings(cluster):
     label = "--label=traefik.http.middlewares.admin.basicAuth.users=x"
 
     assert "traefik" not in create(cluster, "unrouted", label).output
@@ -225,7 +225,7 @@ def test_labels_of_traefik_and_a_published_port_beside_a_guard_get_warnings(clus
     )
 
 
-def test_trusted_proxies_are_added_and_removed_by_any_spelling(cluster):
+def test_trusted_proxies_are_added_and_removed_in_any_address_notation(cluster):
     def run(*flags):
         return cluster.run("swarm", "update", *flags).output
 
@@ -240,7 +240,7 @@ def test_trusted_proxies_are_added_and_removed_by_any_spelling(cluster):
     assert cluster.view.cluster().spec.router.trusted_proxies == ["2001:db8::/32"]
 
 
-def test_a_swarm_with_an_older_manager_takes_no_options(cluster):
+def test_route_options_are_refused_while_a_manager_is_older(cluster):
     def lower(tx):
         with tx.edit(tx.view.cluster()) as changed:
             changed.feature_level = ROUTE_OPTIONS_LEVEL - 1
@@ -259,7 +259,7 @@ def test_a_swarm_with_an_older_manager_takes_no_options(cluster):
         assert "from daemon" not in result.output
 
 
-def test_a_login_service_that_waits_for_another_is_deployed_before_its_users():
+def test_a_login_service_with_a_dependency_is_deployed_before_the_services_that_use_it():
     def a_change(key, needs, route):
         spec = pb.ServiceSpec(name=key, endpoint_spec=pb.EndpointSpec(routes=[parse_added(route)]))
         return ServiceChange(key, spec, None, needs, {})

@@ -96,7 +96,7 @@ def test_ls_has_dockers_columns_in_the_order_of_names(daemon: FakeDaemon) -> Non
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_ls_is_narrowed_and_shown_as_asked(daemon: FakeDaemon, kind: str) -> None:
+def test_ls_supports_filters_and_formats(daemon: FakeDaemon, kind: str) -> None:
     daemon.secrets, daemon.configs = [a_secret("key", id="i1")], [a_config("key", id="i1")]
 
     ids = daemon.run(kind, "ls", "--filter", "name=k", "-f", "label=a", "--quiet")
@@ -165,7 +165,7 @@ def test_rm_prints_what_it_removed_and_continues_after_a_refusal(daemon: FakeDae
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
-def test_update_sends_the_new_data_with_what_else_was_there_and_waits(daemon: FakeDaemon, kind: str) -> None:
+def test_update_sends_the_new_data_with_the_existing_fields_and_waits(daemon: FakeDaemon, kind: str) -> None:
     had: dict[str, Any] = {"labels": {"a": "1"}, "templating": pb.Driver(name="golang")}
     secret, config = a_secret("key", b"", id="i1", **had), a_config("key", b"old", id="i1", **had)
     secret.version.index = config.version.index = 7

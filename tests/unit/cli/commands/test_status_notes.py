@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.cli.commands import status
 
 
-def test_a_note_is_printed_and_leaves_the_exit_status_alone(monkeypatch):
+def test_a_status_note_is_printed_and_does_not_change_the_exit_status(monkeypatch):
     report = pb.ListProblemsResponse(is_current=True, notes=["Memory cannot be limited on pi."])
     monkeypatch.setattr(status, "_list_problems", lambda *_: report)
 

@@ -39,7 +39,7 @@ def objects() -> Sequence[StoredObject]:
 
 
 @pytest.mark.parametrize("path", [path for path in parity.FLAGS if path.endswith(" create")])
-def test_there_is_a_value_for_every_flag_with_which_an_object_is_created(cluster: Cluster, path: str) -> None:
+def test_the_test_data_has_a_value_for_every_create_flag(cluster: Cluster, path: str) -> None:
     for line in CREATIONS[path]:
         result = cluster.run(*path.split(), *line.split(), input="data")
         assert result.exit_code == 0, result.output

@@ -39,7 +39,7 @@ for name in sys.argv[1:]:
 
 
 @pytest.mark.integration
-def test_all_that_commands_import_loads_without_linux():
+def test_all_modules_that_commands_import_load_on_non_linux_systems():
     graph = grimp.build_graph("swarmlet", exclude_type_checking_imports=True, cache_dir=None)
     pending = set(COMMAND_MODULES) - {
         "swarmlet.cli.daemon_commands",

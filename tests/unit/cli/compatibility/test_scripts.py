@@ -63,11 +63,11 @@ def test_a_command_that_reaches_no_host_keeps_the_learned_managers(line):
     assert contexts.current_hosts_of("prod") == list(managers)
 
 
-def test_an_empty_host_does_not_choose_the_current_swarm():
+def test_an_empty_host_does_not_fall_back_to_the_current_swarm():
     assert "current.sock" not in run("--host", "", "stack", "rm", "shop").output
 
 
-def test_an_empty_context_is_the_current_one():
+def test_an_empty_context_means_the_current_context():
     assert "current.sock" in run("--context", "", "node", "ls").output
 
 
@@ -78,7 +78,7 @@ def test_an_empty_context_is_the_current_one():
         pytest.param(b"PS1='\x1b[32m$ \x1b[0m'", id="colours"),
     ],
 )
-def test_a_config_is_written_to_a_file_as_it_is(data, monkeypatch):
+def test_a_config_is_written_to_a_file_verbatim(data, monkeypatch):
     # As Python opens it in en_US.UTF-8.
     out = io.TextIOWrapper(io.BytesIO(), encoding="utf-8", errors="strict")
     monkeypatch.setattr(sys, "stdout", out)
@@ -102,7 +102,7 @@ def test_templates_have_the_syntax_of_go(text, rendered):
     assert GoTemplate(text).render(["a", "b"]) == rendered
 
 
-def test_a_socket_is_found_from_a_removed_folder(tmp_path, monkeypatch):
+def test_the_socket_is_found_when_the_working_directory_was_removed(tmp_path, monkeypatch):
     (folder := tmp_path / "release").mkdir()
     monkeypatch.chdir(folder)
     folder.rmdir()
@@ -122,7 +122,7 @@ def test_a_socket_is_found_from_a_removed_folder(tmp_path, monkeypatch):
         ("volume create data", "service create"),
     ],
 )
-def test_a_suggestion_does_what_was_meant(line, wrong):
+def test_a_suggested_command_does_what_the_user_intended(line, wrong):
     assert wrong not in run(*line.split()).output
 
 
@@ -130,7 +130,7 @@ def test_a_suggestion_does_what_was_meant(line, wrong):
     "line",
     ["-c=here info", "--stale=false info"],
 )
-def test_groups_parse_flags_as_commands_do(line):
+def test_command_groups_parse_flags_like_commands(line):
     assert "current.sock" in run(*line.split()).output
 
 

@@ -69,13 +69,13 @@ def offered(daemon: FakeDaemon, line: str) -> list[str]:
         ("completion ", ["bash", "zsh", "fish"]),
     ],
 )
-def test_nouns_flags_words_names_and_files_are_offered(
+def test_completion_offers_nouns_flags_values_names_and_files(
     populated: FakeDaemon, line: str, expected: list[str]
 ) -> None:
     assert offered(populated, line) == expected
 
 
-def test_nothing_is_offered_where_no_daemon_answers(daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_completion_offers_nothing_without_a_daemon(daemon: FakeDaemon, tmp_path: Path) -> None:
     daemon.socket = tmp_path / "nobody.sock"
 
     assert offered(daemon, "service rm ") == []
@@ -98,7 +98,7 @@ PRESSED = {
 
 @pytest.mark.integration
 @pytest.mark.parametrize("shell", PRESSED)
-def test_the_script_for_a_shell_works_in_it(shell: str, populated: FakeDaemon, tmp_path: Path) -> None:
+def test_each_completion_script_works_in_its_shell(shell: str, populated: FakeDaemon, tmp_path: Path) -> None:
     if shutil.which(shell) is None:
         pytest.skip(f"needs {shell}")
     program = tmp_path / "swarmlet"

@@ -33,5 +33,5 @@ def test_help_ends_with_an_example(path: str) -> None:
 
 
 @pytest.mark.parametrize("path", EXAMPLES)
-def test_example_is_a_command_line_that_can_be_given(path: str) -> None:
+def test_every_help_example_is_a_valid_command_line(path: str) -> None:
     parsed([*path.split(), *shlex.split(EXAMPLES[path])])

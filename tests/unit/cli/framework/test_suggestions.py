@@ -81,7 +81,7 @@ def test_a_mistyped_name_gets_a_suggestion(populated: FakeDaemon, line: str, ans
     assert answer in populated.run(*line.split()).stderr
 
 
-def test_names_that_resemble_nothing_get_no_guess(populated: FakeDaemon) -> None:
+def test_a_name_that_resembles_nothing_gets_no_suggestion(populated: FakeDaemon) -> None:
     assert "mean" not in populated.run("service", "inspect", "postgres").stderr
 
 
@@ -108,7 +108,9 @@ def test_alternative_spellings_of_commands_are_accepted(populated: FakeDaemon, l
         ("--memory-swap", "-2", "a size such as 512m or 2g, or -1 for no limit"),
     ],
 )
-def test_numbers_are_refused_in_plain_words(daemon: FakeDaemon, flag: str, value: str, wanted: str) -> None:
+def test_invalid_numbers_are_refused_with_a_plain_message(
+    daemon: FakeDaemon, flag: str, value: str, wanted: str
+) -> None:
     result = daemon.run("service", "create", f"{flag}={value}", "nginx")
 
     assert result.exit_code == 125
@@ -136,7 +138,7 @@ def test_top_level_version_info_inspect_and_events_work_as_in_docker(populated: 
     assert events.exit_code == 0
 
 
-def test_version_tells_its_own_also_without_a_daemon(daemon: FakeDaemon) -> None:
+def test_version_prints_the_client_version_without_a_daemon(daemon: FakeDaemon) -> None:
     daemon.socket = daemon.socket.with_name("nobody.sock")
 
     result = daemon.run("version")
@@ -162,14 +164,14 @@ def test_a_flag_after_the_image_warns_that_it_goes_to_the_container(daemon: Fake
 
 
 @pytest.mark.parametrize("command", ["open", "token create joe"])
-def test_a_shell_for_a_viewer_warns_that_it_shows_secrets(daemon: FakeDaemon, command: str) -> None:
+def test_granting_a_viewer_a_shell_warns_that_it_exposes_secrets(daemon: FakeDaemon, command: str) -> None:
     words = ["dashboard", *command.split(), "--shell", "--role"]
 
     assert "can read the secrets" in daemon.run(*words, "viewer").stderr
     assert "can read the secrets" not in daemon.run(*words, "operator").stderr
 
 
-def test_a_token_that_expires_after_no_time_warns_that_it_never_expires(daemon: FakeDaemon) -> None:
+def test_a_token_with_a_zero_lifetime_warns_that_it_never_expires(daemon: FakeDaemon) -> None:
     words = ["dashboard", "token", "create", "ann", "--expires"]
 
     assert "never expires" in daemon.run(*words, "0s").stderr

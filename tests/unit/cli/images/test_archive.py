@@ -59,7 +59,7 @@ def test_a_layer_that_the_node_has_is_sent_if_it_repeats_higher_in_the_image():
     assert path_of(BASE) in written(classic(BASE, APPLICATION, BASE), 2)
 
 
-def test_the_name_follows_the_content_and_not_the_registry_or_the_image_store():
+def test_the_image_name_depends_on_content_and_not_on_the_registry_or_image_store():
     name = spec_of("registry.example:5000/team/shop:1", [variant_of(classic(BASE))]).name
 
     assert name.startswith("swarmlet.invalid/team/shop:")
@@ -67,7 +67,7 @@ def test_the_name_follows_the_content_and_not_the_registry_or_the_image_store():
     assert spec_of("team/shop", [variant_of(classic(APPLICATION))]).name != name
 
 
-def test_only_the_variants_for_the_nodes_are_used(capsys):
+def test_only_platform_variants_that_the_nodes_need_are_used(capsys):
     files = containerd(BASE, platforms=("linux/amd64", "linux/arm64", "unknown/unknown"))
     saved = SavedImage("shop", tar_of(files))
 
@@ -101,7 +101,7 @@ def test_an_archive_that_cannot_be_read_is_refused(files, reason):
 
 
 @pytest.mark.skipif(not shutil.which("zstd"), reason="needs zstd")
-def test_layers_in_zstd_are_sent_as_all_others(monkeypatch):
+def test_zstd_layers_are_sent_like_other_layers(monkeypatch):
     files = containerd(BASE, APPLICATION, compress=lambda data: subprocess.check_output(["zstd"], input=data))
 
     assert written(files, 0) == written(classic(BASE, APPLICATION), 0)

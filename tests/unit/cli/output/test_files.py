@@ -14,7 +14,7 @@ def write(path, content, *, overwrite=False):
         file.write(content)
 
 
-def test_a_file_is_for_its_owner_alone_and_only_replaced_when_asked_for(tmp_path):
+def test_an_output_file_is_private_to_its_owner_and_overwritten_only_on_request(tmp_path):
     path = tmp_path / "backup"
     write(path, b"older")
 
@@ -28,7 +28,7 @@ def test_a_file_is_for_its_owner_alone_and_only_replaced_when_asked_for(tmp_path
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_file_that_appears_meanwhile_is_not_replaced(tmp_path):
+def test_a_file_created_concurrently_is_not_overwritten(tmp_path):
     path = tmp_path / "backup"
 
     with pytest.raises(CliError, match="exists already"), output_file(str(path), overwrite=False):

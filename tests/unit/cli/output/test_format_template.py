@@ -64,7 +64,7 @@ def render(text: str, **fields: Any) -> str:
         ('{{html "<a>"}} {{js "it\'s"}} {{urlquery "a b&"}}', "&lt;a&gt; it\\'s a+b%26"),
     ],
 )
-def test_templates_render_as_gos(text: str, rendered: str) -> None:
+def test_templates_render_as_in_go(text: str, rendered: str) -> None:
     fields = {"Name": "web", "Count": 3, "Tags": ["a", "b"], "Labels": {"k": "v"}, "On": True, "Empty": []}
     fields["Nodes"] = [{"Name": "a", "IP": {"V4": 1}}, {"Name": "b", "IP": {"V4": 2}}]
     fields["Nothing"] = None
@@ -73,7 +73,7 @@ def test_templates_render_as_gos(text: str, rendered: str) -> None:
 
 
 @pytest.mark.skipif(not _SYSTEM_PYTHON.exists(), reason="the system has no Python of its own")
-def test_the_systems_own_python_reads_templates_too() -> None:
+def test_templates_also_parse_with_the_system_python() -> None:
     program = (
         "from swarmlet.util.gotemplate.template import Template; "
         "print(Template('{{/* a */}}{{.A}}').render({'A': 1}))"
@@ -103,19 +103,19 @@ def test_the_systems_own_python_reads_templates_too() -> None:
         ("{{" + "(" * 5000 + "1" + ")" * 5000 + "}}", "nested too deep"),
     ],
 )
-def test_wrong_templates_are_refused_in_gos_words(text: str, reason: str) -> None:
+def test_invalid_templates_are_refused_with_gos_error_messages(text: str, reason: str) -> None:
     with pytest.raises(CliError) as raised:
         render(text, Name="web", Nothing=None)
 
     assert str(raised.value) == f"template parsing error: template: {reason}"
 
 
-def test_loops_without_measure_are_ended() -> None:
+def test_unbounded_template_loops_are_aborted() -> None:
     with pytest.raises(CliError, match="characters in loops"):
         render("{{range .Tags}}{{.}}{{end}}", Tags=["x" * 1_000_000] * 100)
 
 
-def test_texts_that_double_with_every_line_are_ended() -> None:
+def test_exponentially_growing_template_output_is_aborted() -> None:
     with pytest.raises(CliError, match="characters in loops and functions"):
         render("{{$x := .Name}}" + "{{$x = print $x $x}}" * 40, Name="web")
 

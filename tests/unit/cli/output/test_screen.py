@@ -90,7 +90,7 @@ def test_a_redraw_does_not_overwrite_other_output(terminal: io.StringIO) -> None
     ]
 
 
-def test_logs_have_reasons_whole_and_no_bars() -> None:
+def test_non_terminal_output_has_full_reasons_and_no_progress_bars() -> None:
     out = io.StringIO()
     display = PlainDisplay(out)
     reason = "no suitable node " + 200 * "x"

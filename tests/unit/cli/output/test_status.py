@@ -44,7 +44,7 @@ def test_a_report_that_fits_is_not_shortened():
     assert text.screen() == text.complete()
 
 
-def test_an_outage_is_not_called_no_problem():
+def test_status_does_not_report_no_problems_during_an_outage():
     report = pb.ListProblemsResponse(services=2, down_services=["db"], under_way=["a start"], is_current=True)
 
     assert StatusText(report, NOW).screen() == ["1 of 2 services is down: db.", "Under way: a start"]

@@ -15,7 +15,7 @@ from tests.builders import a_service, a_task
         (pb.TASK_STATE_ORPHANED, "node down", '"node down"'),
     ],
 )
-def test_a_wait_is_shown_until_the_task_has_ended(capsys, state, err, shown):
+def test_a_tasks_wait_reason_is_shown_until_the_task_has_ended(capsys, state, err, shown):
     task = a_task(a_service("web"), 1, state)
     task.status.err, task.status.wait_reason = err, "waits for its image"
 

@@ -151,7 +151,7 @@ def test_passwords_stay_hidden_when_the_files_no_longer_use_them(shop):
     assert "     listen 80\n    -(not shown)\n" in shown
 
 
-def test_a_stack_hides_what_it_takes_from_the_shell(cluster, monkeypatch):
+def test_a_stack_redacts_values_taken_from_the_shell_environment(cluster, monkeypatch):
     text = """
     services:
       web: {image: web, environment: {EMPTY: "", UNSET: null}, command: "serve ${PIN}", configs: [site]}
@@ -190,7 +190,7 @@ def test_an_included_project_hides_the_values_of_its_own_env_file(cluster):
         """build: {context: ., args: {KEY: "${PW}"}}""",
     ],
 )
-def test_no_error_has_a_password(cluster, monkeypatch, mistake):
+def test_no_error_message_contains_a_password(cluster, monkeypatch, mistake):
     monkeypatch.setattr(build, "run_docker", lambda words, **_: subprocess.CompletedProcess(words, 1))
     write_version(1, f"name: shop\nservices:\n  web:\n    image: web\n    {mistake}\n")
     write(Path(), {"Dockerfile": "FROM scratch"})

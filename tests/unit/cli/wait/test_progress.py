@@ -14,7 +14,7 @@ from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, lines, service
 
 
 @pytest.mark.integration
-def test_every_command_gives_up_after_the_time_that_the_user_says(cluster: Cluster) -> None:
+def test_every_command_honours_the_wait_timeout(cluster: Cluster) -> None:
     cluster.stuck.add("web")
     given_up = (
         "web.1: no suitable node",

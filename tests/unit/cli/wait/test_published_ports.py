@@ -76,7 +76,7 @@ def test_findings_unrelated_to_published_ports_are_ignored(daemon: FakeDaemon) -
     assert len(daemon.asked(pb.DiagnoseNetworksRequest)) == 1
 
 
-def test_a_service_that_publishes_nothing_asks_no_node(daemon: FakeDaemon) -> None:
+def test_no_node_is_queried_for_a_service_without_published_ports(daemon: FakeDaemon) -> None:
     assert daemon.run("service", "create", "-q", "nginx").exit_code == 0
     assert not daemon.asked(pb.DiagnoseNetworksRequest)
 

@@ -43,13 +43,13 @@ def test_the_urls_of_the_deployed_services_are_shown_unless_quiet(capsys, quiet,
         ({"days_left": 60}, 0, "no task serves it"),
     ],
 )
-def test_what_a_url_lacks_is_a_warning_also_when_quiet(capsys, fields, tasks, lacking):
+def test_url_problems_are_warnings_even_in_quiet_mode(capsys, fields, tasks, lacking):
     show(a_route(a_certificate(**fields), running_tasks=tasks), quiet=True)
 
     assert capsys.readouterr().err.startswith(f"Warning: https://shop.test/api is not ready: {lacking}")
 
 
-def test_no_certificate_is_waited_for_while_the_name_has_no_address():
+def test_a_certificate_is_not_awaited_while_its_host_does_not_resolve():
     assert expects_certificate(a_route(a_certificate()))
     assert not expects_certificate(a_route(a_certificate(unreachable=NO_DNS)))
     assert not expects_certificate(a_route(a_certificate(days_left=60)))

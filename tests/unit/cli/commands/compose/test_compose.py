@@ -26,7 +26,7 @@ def shop(cluster):
     return cluster
 
 
-def test_only_a_changed_file_makes_a_deployment(shop):
+def test_up_deploys_only_if_a_file_has_changed(shop):
     before = shop.versions()
     assert shop.run("compose", "up").exit_code == 0
     assert shop.versions() == before
@@ -39,7 +39,7 @@ def test_only_a_changed_file_makes_a_deployment(shop):
     assert [shop.service(f"shop_{key}").spec_version.index > 1 for key in ("web", "db")] == [True, False]
 
 
-def test_data_folder_stays_a_volume_when_it_is_filled_here(shop):
+def test_a_data_folder_stays_a_volume_when_files_are_added_to_it_locally(shop):
     before = shop.versions()
     write(Path(), {"state/rows": "local"})
 
@@ -82,7 +82,7 @@ def test_checkout_without_the_files_is_refused_after_a_rollback(shop):
     assert shop.versions() == before
 
 
-def test_folder_that_cannot_be_sent_changes_nothing(shop):
+def test_up_changes_nothing_if_a_folder_cannot_be_sent(shop):
     before = shop.versions()
     Path("site/link").symlink_to("/etc")
     Path("compose.yaml").write_text(SHOP.replace("image: db", "image: db:2"))
@@ -93,7 +93,7 @@ def test_folder_that_cannot_be_sent_changes_nothing(shop):
     assert "./site has a link that leads outside of it (link -> /etc)" in result.stderr
 
 
-def test_orphans_are_only_services_that_no_file_has(shop):
+def test_only_services_missing_from_all_compose_files_are_orphans(shop):
     shop.run("compose", "--profile", "debug", "up")
     Path("compose.yaml").write_text(SHOP.replace("  web:", "  www:"))
 
@@ -103,7 +103,7 @@ def test_orphans_are_only_services_that_no_file_has(shop):
     assert {each.spec.name for each in shop.view.services} == {"shop_db", "shop_debug", "shop_www"}
 
 
-def test_ps_and_down_need_no_file_with_a_name(shop):
+def test_ps_and_down_need_no_compose_file_if_given_a_project_name(shop):
     Path("compose.yaml").unlink()
 
     assert "no configuration file provided" in shop.run("compose", "ps").stderr
@@ -182,7 +182,7 @@ services:
 @pytest.mark.parametrize(
     "command", [("compose", "up"), ("stack", "deploy", "--detach", "-c", "compose.yaml", "shop")]
 )
-def test_a_dry_run_shows_no_mounted_line_and_no_value_of_an_env_file(cluster, command, form):
+def test_a_dry_run_prints_no_mounted_file_content_and_no_env_file_value(cluster, command, form):
     def save(text, version, more=""):
         variables = f"DB_PASSWORD=password-hush{version}\nPIN=hush{version}\nMOVED=hush\n{more}"
         settings = f"key = hush\ndebug = {version}\n"

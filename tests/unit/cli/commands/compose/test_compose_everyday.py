@@ -61,7 +61,7 @@ def requests(monkeypatch):
 
 
 @pytest.mark.integration
-def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(shop, requests):
+def test_run_mounts_data_read_only_only_if_it_would_start_a_second_server(shop, requests):
     beside = shop.run("compose", "run", "--rm", "db", "serve", "--again")
     shop.run("compose", "run", "db", "chown", "-R", "postgres", "/state")
     shop.run("compose", "run", "--allow-data-loss", "db", "serve")
@@ -87,7 +87,7 @@ def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(
         (["/data", "/etc/localtime:/etc/localtime:ro"], [], False, True),
     ],
 )
-def test_run_takes_no_empty_volume_for_the_anonymous_one_of_volumes_from(
+def test_run_does_not_substitute_an_empty_volume_for_an_anonymous_one_from_volumes_from(
     cluster, requests, mounts, flags, runs, is_named
 ):
     services = {
@@ -151,7 +151,7 @@ def test_exec_at_a_terminal_gets_a_tty_unless_a_flag_turns_it_off(monkeypatch, f
     assert tasks._with_tty(given)["tty"] is has_tty
 
 
-def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
+def test_down_deletes_only_the_projects_own_volumes_and_only_when_confirmed(shop):
     shop.run("service", "create", "-d", "--name=other", "--replicas=0", "--mount=src=shop_shared,dst=/a", "a")
     (node,) = shop.view.nodes
     shop.fixture.agents.answers[node.id] = [pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True))]
@@ -209,7 +209,7 @@ def test_up_of_one_service_runs_the_builds_that_it_needs(cluster, monkeypatch, k
         "{image: 'app:latest'}",
     ],
 )
-def test_up_of_one_service_builds_every_image_that_it_names(cluster, monkeypatch, web):
+def test_up_of_one_service_builds_every_image_that_the_service_refers_to(cluster, monkeypatch, web):
     write(Path(), {"compose.yaml": f"name: shop\nservices: {{web: {web}, app: {{build: ., image: app}}}}"})
     built = []
     monkeypatch.setattr(
@@ -254,7 +254,7 @@ def test_pull_fails_if_a_tag_has_a_newer_image_and_changes_nothing(shop, monkeyp
     assert '"swarmlet compose up --pull always" deploys web@sha256:1' in result.stderr
 
 
-def test_pull_fails_if_the_registry_cannot_be_asked(shop, monkeypatch):
+def test_pull_fails_if_the_registry_is_unreachable(shop, monkeypatch):
     shop.runtime = "docker"
     away = lambda images: {i: PinnedImage(f"{i}:latest", reason="away", is_unreachable=True) for i in images}  # noqa: E731
     monkeypatch.setattr("swarmlet.cli.images.resolve.pin_all", away)
@@ -298,7 +298,7 @@ def test_cp_takes_a_relative_path_from_the_current_folder_whatever_cdpath_says(s
     assert (result.stderr, copied) == ("", [b"mine"])
 
 
-def test_run_takes_volumes_but_writes_nothing_to_this_computer(shop, requests):
+def test_run_accepts_volumes_but_writes_nothing_on_the_client_machine(shop, requests):
     Path("seed.sql").write_text("rows")
 
     refused = shop.run("compose", "run", "-v", "./out:/out", "web", "ls")
@@ -310,13 +310,13 @@ def test_run_takes_volumes_but_writes_nothing_to_this_computer(shop, requests):
     assert (container.mounts[-1].source, container.labels["a"]) == ("shop_own", "b")
 
 
-def test_listings_take_the_flags_of_compose(shop):
+def test_listing_commands_accept_the_flags_of_docker_compose(shop):
     assert shop.run("compose", "--ansi", "never", "ls", "-a", "-q").stdout == "shop\n"
     assert shop.run("compose", "ps", "--services").stdout == "db\nweb\n"
     assert shop.run("compose", "config", "--networks").stdout == "default\n"
 
 
-def test_down_names_the_paths_that_stay_and_projects_of_other_names(shop):
+def test_down_lists_the_paths_that_it_keeps_and_projects_with_other_names(shop):
     assert "Deployed under other names: shop" in shop.run("compose", "-p", "renamed", "down").stderr
     assert "Keeping the node's path /srv/wal" in shop.run("compose", "down").stdout
 

@@ -16,7 +16,7 @@ _OPTION = re.compile(r"^ {2}(?:(-\w), | {4})(--[\w-]+)( \w+)?(?: {2}|$)", re.MUL
 @pytest.mark.integration
 @pytest.mark.skipif(not (PROGRAMS / "docker-compose").exists(), reason="needs Docker Compose")
 @pytest.mark.parametrize("name", ["", *COMMANDS.split()])
-def test_a_flag_of_docker_compose_is_taken_or_gets_a_hint(cluster, name):
+def test_every_docker_compose_flag_is_accepted_or_gets_a_hint(cluster, name):
     words = name.split()
     text = subprocess.check_output([PROGRAMS / "docker-compose", *words, "--help"], text=True)
     theirs = {flag: bool(value) for *flags, value in _OPTION.findall(text) for flag in flags if flag}

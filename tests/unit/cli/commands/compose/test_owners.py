@@ -74,7 +74,7 @@ def test_up_asks_who_owns_mounted_paths_and_offers_to_save_the_answers(cluster, 
 
 
 @pytest.mark.parametrize("present", ["", "x-swarmlet:\n  data: [./dist]\n  x-since: 2024\n"])
-def test_a_script_is_warned_until_the_printed_lines_are_pasted(cluster, present):
+def test_a_non_interactive_up_warns_until_the_suggested_ownership_lines_are_added(cluster, present):
     write(Path(), {"compose.yaml": SHOP + present, "site/index": ""})
     results = [cluster.run("compose", "up") for _ in range(2)]
     versions = cluster.versions()

@@ -23,7 +23,7 @@ def test_the_hostname_resolves_to_the_rejoined_node(servers):
     assert "disk" not in servers.cluster.view.nodes.get(old.id).spec.labels
 
 
-def test_a_node_at_another_address_may_be_another_host_that_is_only_down(servers):
+def test_a_down_node_with_the_same_hostname_but_another_address_is_not_assumed_replaced(servers):
     entries(servers, old_number=3)
 
     result = servers.run("node update --availability drain node2")

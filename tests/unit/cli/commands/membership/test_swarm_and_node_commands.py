@@ -24,7 +24,7 @@ def cluster(daemon: FakeDaemon) -> FakeDaemon:
     return daemon
 
 
-def test_init_tells_how_others_join(daemon: FakeDaemon) -> None:
+def test_init_prints_the_join_instructions(daemon: FakeDaemon) -> None:
     result = daemon.run("swarm", "init", "--task-history-limit", "0", "--cert-expiry", "24h")
 
     assert result.stdout == lines(
@@ -43,7 +43,7 @@ def test_init_tells_how_others_join(daemon: FakeDaemon) -> None:
     assert request.cert_expiry_ns == 24 * 3600 * 10**9
 
 
-def test_init_that_is_refused_shows_the_daemons_words(daemon: FakeDaemon) -> None:
+def test_a_refused_init_prints_the_daemons_error_message(daemon: FakeDaemon) -> None:
     daemon.fail("Init", (grpc.StatusCode.FAILED_PRECONDITION, "This node is already part of a swarm."))
 
     result = daemon.run("swarm", "init")
@@ -52,7 +52,7 @@ def test_init_that_is_refused_shows_the_daemons_words(daemon: FakeDaemon) -> Non
     assert result.stderr == "Error response from daemon: This node is already part of a swarm.\n"
 
 
-def test_join_takes_the_token_from_wherever_it_is_kept(daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_join_reads_the_token_from_every_supported_source(daemon: FakeDaemon, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("from-file\n")
 
@@ -110,7 +110,7 @@ def test_swarm_update_sets_and_clears_the_allowed_privileges(cluster: FakeDaemon
     assert list(cluster.cluster.spec.allowed_privileges) == []
 
 
-def test_node_ls_marks_the_own_node(cluster: FakeDaemon) -> None:
+def test_node_ls_marks_the_local_node(cluster: FakeDaemon) -> None:
     result = cluster.run("node", "ls")
 
     assert result.stdout == lines(
@@ -159,7 +159,7 @@ def test_node_ls_in_other_formats(cluster: FakeDaemon) -> None:
     assert cluster.run("node", "ls", "-q").stdout == lines(*NODE_IDS)
 
 
-def test_node_ps_is_about_the_own_node_unless_told_otherwise(cluster: FakeDaemon) -> None:
+def test_node_ps_defaults_to_the_local_node(cluster: FakeDaemon) -> None:
     cluster.services[SERVICE_ID] = service()
     cluster.tasks = [task(1)]
 
@@ -185,7 +185,7 @@ def test_nodes_and_their_tasks_are_narrowed_by_filters(cluster: FakeDaemon) -> N
     assert shown.stdout == "task1x000000\n"
 
 
-def test_node_update_changes_only_what_is_named(cluster: FakeDaemon) -> None:
+def test_node_update_changes_only_the_specified_fields(cluster: FakeDaemon) -> None:
     cluster.nodes[0].spec.labels["old"] = "1"
 
     result = cluster.run(
@@ -217,7 +217,7 @@ def test_wrong_node_updates_change_nothing(cluster: FakeDaemon, args: tuple[str,
     assert cluster.asked(pb.UpdateNodeRequest) == []
 
 
-def test_promote_and_demote_say_what_happened(cluster: FakeDaemon) -> None:
+def test_promote_and_demote_print_their_result(cluster: FakeDaemon) -> None:
     promoted = cluster.run("node", "promote", "two", "one")
     demoted = cluster.run("node", "demote", "two")
     cluster.run("node", "demote", "--force", "one")
@@ -316,7 +316,7 @@ def test_update_shows_the_unlock_key_only_when_it_turns_autolock_on(cluster: Fak
 
 @pytest.mark.parametrize("line", ["init --autolock", "update --autolock", "unlock-key --rotate"])
 @pytest.mark.parametrize("failure", [KeyboardInterrupt(), CliError("the connection was lost")])
-def test_a_command_that_ends_before_it_shows_a_new_key_says_how_to_get_it(
+def test_a_command_interrupted_before_printing_a_new_unlock_key_says_how_to_get_it(
     cluster, monkeypatch, line, failure
 ):
     cluster.cluster.spec.encryption_config.auto_lock_managers = "rotate" in line
@@ -329,7 +329,7 @@ def test_a_command_that_ends_before_it_shows_a_new_key_says_how_to_get_it(
 
 
 @pytest.mark.parametrize("line", ["update --autolock=false", "unlock-key --rotate -q"])
-def test_the_key_of_a_manager_that_is_away_is_dropped_only_after_a_warning(cluster, monkeypatch, line):
+def test_the_unlock_key_of_an_unreachable_manager_is_dropped_only_after_a_warning(cluster, monkeypatch, line):
     cluster.cluster.spec.encryption_config.auto_lock_managers = True
     away = cluster.nodes[-1]
     away.manager_status.reachability = pb.REACHABILITY_UNREACHABLE
@@ -346,7 +346,9 @@ def test_the_key_of_a_manager_that_is_away_is_dropped_only_after_a_warning(clust
 
 @pytest.mark.parametrize("line", ["update --autolock=false", "unlock-key --rotate -q"])
 @pytest.mark.parametrize("full_disk", ["", "here", "elsewhere"])
-def test_a_manager_that_cannot_store_the_new_key_is_warned_of(cluster, monkeypatch, line, full_disk):
+def test_a_manager_that_cannot_store_the_new_unlock_key_causes_a_warning(
+    cluster, monkeypatch, line, full_disk
+):
     monkeypatch.setattr(lock, "KEY_STORED_SECONDS", 0)
     cluster.cluster.spec.encryption_config.auto_lock_managers = True
     worker, manager = cluster.nodes

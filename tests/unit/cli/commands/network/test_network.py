@@ -25,7 +25,7 @@ def networked(daemon: FakeDaemon) -> FakeDaemon:
     return daemon
 
 
-def test_create_prints_the_id_and_sends_what_was_asked_for(daemon: FakeDaemon) -> None:
+def test_create_prints_the_id_and_sends_the_requested_spec(daemon: FakeDaemon) -> None:
     result = daemon.run(
         *(
             "network",
@@ -109,9 +109,7 @@ def test_create_sends_unknown_drivers_without_validating_them(daemon: FakeDaemon
         ),
     ],
 )
-def test_address_flags_that_do_not_fit_together_are_refused(
-    daemon: FakeDaemon, flags: list[str], text: str
-) -> None:
+def test_inconsistent_address_flags_are_refused(daemon: FakeDaemon, flags: list[str], text: str) -> None:
     result = daemon.run("network", "create", *flags, "front")
 
     assert result.exit_code == 1
@@ -184,7 +182,7 @@ def test_inspect_shows_the_containers_that_joined_an_attachable_network(networke
     }
 
 
-def test_inspect_takes_a_template_and_shows_what_it_finds(networked: FakeDaemon) -> None:
+def test_inspect_accepts_a_template_and_prints_the_networks_that_exist(networked: FakeDaemon) -> None:
     result = networked.run(
         "network", "inspect", "-f", "{{.Name}} {{range .IPAM.Config}}{{.Subnet}}{{end}}", "front", "missing"
     )
@@ -281,7 +279,7 @@ def test_init_sends_the_address_pools_and_the_data_path_port(daemon: FakeDaemon)
 
 
 @pytest.mark.parametrize("flag", ["--data-path-port", "--default-addr-pool-mask-length"])
-def test_init_refuses_numbers_that_no_request_can_hold(daemon: FakeDaemon, flag: str) -> None:
+def test_init_refuses_numbers_that_overflow_the_request_fields(daemon: FakeDaemon, flag: str) -> None:
     result = daemon.run("swarm", "init", flag, "4294967296")
 
     assert "must be less than 2^32, not 4294967296" in result.stderr
@@ -309,7 +307,7 @@ NOTE = pb.NetworkFinding(
 )
 
 
-def test_diagnose_says_that_nothing_is_wrong(networked: FakeDaemon) -> None:
+def test_diagnose_reports_a_healthy_network(networked: FakeDaemon) -> None:
     networked.diagnosis = diagnosis(NOTE)
 
     result = networked.run("network", "diagnose", "front")
@@ -324,7 +322,7 @@ def test_diagnose_says_that_nothing_is_wrong(networked: FakeDaemon) -> None:
     assert networked.asked(pb.DiagnoseNetworksRequest) == [pb.DiagnoseNetworksRequest(reference="front")]
 
 
-def test_diagnose_says_what_is_wrong_and_where_and_fails(networked: FakeDaemon) -> None:
+def test_diagnose_reports_each_fault_with_its_location_and_exits_with_an_error(networked: FakeDaemon) -> None:
     networked.diagnosis = diagnosis(DROPPED, NOTE)
 
     result = networked.run("network", "diagnose")
@@ -339,7 +337,7 @@ def test_diagnose_says_what_is_wrong_and_where_and_fails(networked: FakeDaemon) 
     )
 
 
-def test_diagnose_prints_everything_for_programs(networked: FakeDaemon) -> None:
+def test_diagnose_prints_the_full_report_in_machine_readable_form(networked: FakeDaemon) -> None:
     networked.diagnosis = diagnosis(DROPPED)
 
     result = networked.run("network", "diagnose", "--json")
@@ -362,7 +360,7 @@ def test_diagnose_fails_if_the_response_stream_is_incomplete(networked: FakeDaem
     assert "the manager stopped before the diagnosis was complete" in result.stderr
 
 
-def test_diagnose_passes_on_what_the_daemon_refuses(networked: FakeDaemon) -> None:
+def test_diagnose_prints_the_daemons_error(networked: FakeDaemon) -> None:
     networked.fail("DiagnoseNetworks", (grpc.StatusCode.NOT_FOUND, "no such network or service: nope"))
 
     result = networked.run("network", "diagnose", "nope")
@@ -371,7 +369,7 @@ def test_diagnose_passes_on_what_the_daemon_refuses(networked: FakeDaemon) -> No
     assert result.stderr == "Error response from daemon: no such network or service: nope\n"
 
 
-def test_prune_removes_what_nobody_uses_once_the_user_agrees(networked: FakeDaemon) -> None:
+def test_prune_removes_unused_networks_after_confirmation(networked: FakeDaemon) -> None:
     networked.networks = networked.networks[1:]
     networked.fail("RemoveNetwork", (grpc.StatusCode.FAILED_PRECONDITION, "network back is in use"))
 
@@ -394,7 +392,7 @@ def test_prune_removes_what_nobody_uses_once_the_user_agrees(networked: FakeDaem
         ("until=2026-01-03T00:00:00Z", ["back", "front"]),
     ],
 )
-def test_prune_keeps_what_its_filters_leave_out(
+def test_prune_keeps_networks_that_do_not_match_its_filters(
     networked: FakeDaemon, condition: str, removed: list[str]
 ) -> None:
     networked.networks = networked.networks[1:]
@@ -422,7 +420,7 @@ def test_ls_shows_single_labels(networked: FakeDaemon) -> None:
     assert "Name is not a method but has arguments" in wrong.stderr
 
 
-def test_options_without_effect_are_named(cluster) -> None:
+def test_options_without_effect_get_a_warning(cluster) -> None:
     flags = ("-d", "overlay", "--opt", "o=p", "--opt", "encrypted", "--ipam-opt", "a=b")
 
     result = cluster.run("network", "create", *flags, "back")

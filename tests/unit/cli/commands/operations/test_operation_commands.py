@@ -66,7 +66,7 @@ def test_interactive_exec_with_a_tty_fails_if_stdin_is_no_terminal(daemon: FakeD
 
 
 @pytest.mark.integration
-def test_keys_that_arrive_together_detach_as_well(daemon: FakeDaemon) -> None:
+def test_detach_keys_that_arrive_in_one_read_still_detach(daemon: FakeDaemon) -> None:
     daemon.outputs = [STARTED]
     # A shell that starts the tests in the background has them ignore interrupts.
     interruptible = ["env", "--default-signal=INT", sys.executable, "-m", "swarmlet"]
@@ -112,7 +112,7 @@ def test_stats_are_one_table_of_all_nodes(daemon: FakeDaemon) -> None:
     assert daemon.asked(pb.ServiceStatsRequest) == [pb.ServiceStatsRequest(references=["web"])]
 
 
-def test_stats_of_a_node_that_is_no_longer_heard_from_are_dropped(
+def test_stats_of_a_node_that_stops_reporting_are_dropped(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its tasks run elsewhere by then."""
@@ -145,7 +145,7 @@ def test_events_use_dockers_format_and_resume_after_a_lost_stream(daemon: FakeDa
     assert first.filters == [pb.Filter(key="type", values=["service"])]
 
 
-def test_events_are_dockers_json_too(daemon: FakeDaemon) -> None:
+def test_events_can_be_printed_in_dockers_json_format(daemon: FakeDaemon) -> None:
     daemon.events = [pb.EventsResponse(events=[an_event(7, "web")])]
 
     whole = daemon.run("system", "events", "--format", "json")
@@ -162,7 +162,7 @@ def test_events_are_dockers_json_too(daemon: FakeDaemon) -> None:
     assert part.stdout == "create web\n"
 
 
-def test_disk_usage_is_shown_per_node_and_a_missing_one_is_an_error(daemon: FakeDaemon) -> None:
+def test_disk_usage_is_shown_per_node_and_a_missing_node_is_an_error(daemon: FakeDaemon) -> None:
     daemon.nodes = [node(1, "one"), node(2, "two")]
     kind = pb.DiskUsageKind(
         type="Images", total=5, active=2, size_bytes=16_430_000, reclaimable_bytes=11_630_000
@@ -250,7 +250,7 @@ def test_prune_with_unsupported_options_fails_and_sends_no_request(
     assert daemon.asked(pb.PruneRequest) == []
 
 
-def test_pruning_asks_first(daemon: FakeDaemon) -> None:
+def test_prune_asks_for_confirmation(daemon: FakeDaemon) -> None:
     daemon.nodes = [node(1, "one")]
     daemon.networks = [network("front")]
     daemon.pruned = [pb.NodePruned(node_id=NODE_IDS[0], images=["untagged: a:1"], reclaimed_bytes=1500)]

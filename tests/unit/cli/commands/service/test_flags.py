@@ -219,7 +219,7 @@ def test_placement_resource_port_and_network_flags_reach_the_spec(daemon: FakeDa
     assert task["Networks"] == [{"Target": "back", "Aliases": ["x"]}]
 
 
-def test_environment_files_come_before_the_flags(daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_env_flags_override_environment_files(daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "env").write_text("# note\nX=1\n  Y=a b\nHOME_THAT_IS_NOT_SET\n\n")
 
     spec = sent(daemon, "--env-file", str(tmp_path / "env"), "-e", "X=2", "nginx:1")
@@ -286,7 +286,7 @@ def test_environment_files_come_before_the_flags(daemon: FakeDaemon, tmp_path: P
         ),
     ],
 )
-def test_wrong_flags_end_with_125_and_the_reason(
+def test_invalid_flags_exit_with_125_and_the_reason(
     daemon: FakeDaemon, args: tuple[str, ...], text: str
 ) -> None:
     result = daemon.run("service", "create", *args)
@@ -340,7 +340,7 @@ def full_spec() -> pb.ServiceSpec:
     return spec
 
 
-def test_update_leaves_alone_what_no_flag_names(daemon: FakeDaemon) -> None:
+def test_update_keeps_fields_that_no_flag_sets(daemon: FakeDaemon) -> None:
     assert changed(daemon, full_spec()) == to_docker(full_spec())
 
 
@@ -375,7 +375,7 @@ def test_a_command_is_split_as_in_a_compose_file(daemon: FakeDaemon, flag: str, 
     assert spec["TaskTemplate"]["ContainerSpec"][field] == ["sh", "-c", "echo $HOME"]
 
 
-def test_a_constraint_is_removed_however_its_blanks_are_written(daemon: FakeDaemon) -> None:
+def test_a_constraint_is_removed_regardless_of_whitespace(daemon: FakeDaemon) -> None:
     spec = changed(daemon, full_spec(), "--constraint-rm", "node.role == manager")
 
     assert "Constraints" not in spec["TaskTemplate"].get("Placement", {})
@@ -391,7 +391,7 @@ def test_a_constraint_is_removed_however_its_blanks_are_written(daemon: FakeDaem
         ("--host-rm", "a", "1.2.3.4"),
     ],
 )
-def test_it_is_said_when_a_removal_finds_nothing(
+def test_removing_a_value_that_is_not_set_is_reported(
     daemon: FakeDaemon, flag: str, there: str, missing: str
 ) -> None:
     daemon.services["x"] = pb.Service(id="x", spec=full_spec(), version=pb.Version(index=1))
@@ -402,7 +402,7 @@ def test_it_is_said_when_a_removal_finds_nothing(
     assert result.stderr == f"{flag} {missing}: the service has none, so nothing is removed\n"
 
 
-def test_adding_a_dropped_capability_only_takes_back_the_drop(daemon: FakeDaemon) -> None:
+def test_adding_a_dropped_capability_only_cancels_the_drop(daemon: FakeDaemon) -> None:
     container = changed(daemon, full_spec(), "--cap-add", "SYS_TIME", "--cap-drop", "NET_ADMIN")[
         "TaskTemplate"
     ]["ContainerSpec"]
@@ -411,7 +411,7 @@ def test_adding_a_dropped_capability_only_takes_back_the_drop(daemon: FakeDaemon
     assert "CapabilityDrop" not in container
 
 
-def test_switches_can_be_turned_off(daemon: FakeDaemon) -> None:
+def test_boolean_flags_can_be_turned_off(daemon: FakeDaemon) -> None:
     spec = full_spec()
     spec.task_template.container_spec.tty = True
     spec.task_template.container_spec.init = True
@@ -435,7 +435,7 @@ def test_the_images_health_check_can_be_turned_on_again(daemon: FakeDaemon) -> N
 
 
 @pytest.mark.parametrize("other", ["--force", "--args=sleep 9"])
-def test_rollback_goes_with_no_other_flag(daemon: FakeDaemon, other: str) -> None:
+def test_the_rollback_flag_cannot_be_combined_with_other_flags(daemon: FakeDaemon, other: str) -> None:
     daemon.services["x"] = service()
 
     refused = daemon.run("service", "update", "--rollback", other, "web")
@@ -549,7 +549,7 @@ def test_a_new_image_clears_the_platforms_of_the_old_one(daemon: FakeDaemon) -> 
     assert left["TaskTemplate"]["Placement"] == {}
 
 
-def test_autoscale_is_given_with_its_bounds_and_taken_away(daemon: FakeDaemon) -> None:
+def test_autoscale_can_be_set_with_bounds_and_removed(daemon: FakeDaemon) -> None:
     created = daemon.run("service", "create", "-d", "--autoscale", "min=2,max=10,cpu=70", "nginx")
     mode = daemon.services[SERVICE_ID].spec.mode.replicated
     assert created.exit_code == 0
@@ -609,7 +609,7 @@ def test_restart_max_delay_and_sticky_volumes_can_be_set_and_unset(daemon: FakeD
         ("target=80-82", "80-82"),
     ],
 )
-def test_the_long_form_of_publish_takes_ranges_as_the_short_one_does(long: str, short: str) -> None:
+def test_the_long_form_of_publish_accepts_port_ranges_like_the_short_form(long: str, short: str) -> None:
     expected = parse_port(f"{short}/udp")
     for port in expected:
         port.publish_mode = pb.PUBLISH_MODE_HOST
@@ -627,7 +627,9 @@ def test_a_ulimit_of_linux_is_accepted_on_a_mac(daemon: FakeDaemon, monkeypatch:
     assert container["Ulimits"] == [{"Name": "rtprio", "Hard": 99, "Soft": 99}]
 
 
-def test_a_mount_of_a_sibling_folder_does_not_need_the_current_one_on_the_node(daemon: FakeDaemon) -> None:
+def test_mounting_a_sibling_folder_does_not_need_the_working_directory_on_the_node(
+    daemon: FakeDaemon,
+) -> None:
     spec = sent(daemon, "--mount", "type=bind,src=../data,dst=/data", "nginx")
 
     assert spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] == str(Path.cwd().parent / "data")

@@ -44,7 +44,7 @@ def test_a_budget_is_set_shown_kept_changed_and_removed(cluster):
         (("--max-unavailable", "0", "--mode", "replicated-job"), "needs a replicated service"),
     ],
 )
-def test_a_budget_that_cannot_be_kept_is_refused(cluster, flags, error):
+def test_an_unsatisfiable_disruption_budget_is_refused(cluster, flags, error):
     result = cluster.run(*CREATE, *flags, "image")
 
     assert result.exit_code != 0 and error in result.stderr and not list(cluster.view.services)

@@ -1,7 +1,7 @@
 """--host-add says when a name keeps its old address."""
 
 
-def test_a_second_address_gets_a_warning_whose_advice_works(cluster):
+def test_a_second_address_for_a_host_gets_a_warning_whose_advice_works(cluster):
     def update(*flags):
         result = cluster.run("service", "update", "-d", *flags, "web")
         assert result.exit_code == 0, result.output

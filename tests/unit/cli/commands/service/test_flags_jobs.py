@@ -48,7 +48,7 @@ def mode_after(daemon: FakeDaemon, job: pb.Service, *args: str) -> pb.ServiceMod
     return daemon.services[SERVICE_ID].spec.mode
 
 
-def test_replicas_are_completions_and_how_many_run_at_once(daemon: FakeDaemon) -> None:
+def test_replicas_sets_a_jobs_total_completions_and_concurrency(daemon: FakeDaemon) -> None:
     all_at_once = mode_sent(daemon, "--mode", "replicated-job", "--replicas", "5").replicated_job
     by_twos = mode_sent(
         daemon, "--mode", "replicated-job", "--replicas", "5", "--max-concurrent", "2"
@@ -58,7 +58,7 @@ def test_replicas_are_completions_and_how_many_run_at_once(daemon: FakeDaemon) -
     assert (by_twos.max_concurrent, by_twos.total_completions) == (2, 5)
 
 
-def test_a_schedule_is_given_changed_and_taken_away(daemon: FakeDaemon) -> None:
+def test_a_schedule_can_be_set_changed_and_removed(daemon: FakeDaemon) -> None:
     given = mode_sent(daemon, "--mode", "global-job", "--cron", "0 3 * * *", "--cron-timezone", "Asia/Tokyo")
     assert given.global_job.schedule == pb.Schedule(cron="0 3 * * *", time_zone="Asia/Tokyo")
 
@@ -115,7 +115,7 @@ def test_jobs_are_listed_with_their_completions(daemon: FakeDaemon) -> None:
     assert result.stdout == "replicated job: 1/2 (3/5 completed)\n"
 
 
-def test_a_schedule_is_shown_to_people(daemon: FakeDaemon) -> None:
+def test_a_schedule_is_shown_in_human_readable_output(daemon: FakeDaemon) -> None:
     job = a_job(cron="0 3 * * *")
     job.job_status.next_run.FromDatetime(NOW)
     job.job_status.skipped = "yesterday: too busy"
@@ -139,7 +139,7 @@ def test_a_schedule_is_shown_to_people(daemon: FakeDaemon) -> None:
     )
 
 
-def test_a_job_is_waited_for_until_all_has_completed() -> None:
+def test_the_wait_for_a_job_ends_when_all_its_tasks_have_completed() -> None:
     watched = Watched()
 
     steps = [

@@ -54,7 +54,7 @@ def test_data_that_no_variable_can_hold_is_refused_without_showing_it(data):
     assert "hush" not in str(raised.value)
 
 
-def test_the_spec_holds_only_the_reference(swarm):
+def test_the_spec_holds_the_secret_reference_and_not_its_value(swarm):
     swarm.run(*CREATE, "--secret", "source=db,env=A,env=B", "app")
 
     assert references(swarm.service("app")) == [("db", ["A", "B"])]
@@ -78,13 +78,13 @@ def test_an_update_adds_a_variable_to_a_secret_that_is_a_file_already(swarm):
         (("--secret", "source=db,env="), "invalid variable name for secret db"),
     ],
 )
-def test_a_variable_needs_a_name_of_its_own(swarm, flags, error):
+def test_a_secret_variable_needs_a_unique_name(swarm, flags, error):
     result = swarm.run(*CREATE, *flags, "app")
 
     assert result.exit_code == 1 and error in result.output
 
 
-def test_new_data_that_cannot_be_a_variable_changes_no_service(swarm):
+def test_new_secret_data_that_is_invalid_as_a_variable_changes_no_service(swarm):
     swarm.run(*CREATE, "--secret", "source=db,env=A", "app")
     before = swarm.service("app").spec
 
@@ -94,7 +94,7 @@ def test_new_data_that_cannot_be_a_variable_changes_no_service(swarm):
     assert swarm.service("app").spec == before
 
 
-def test_a_stack_names_the_variable_below_the_extension(swarm):
+def test_a_stack_declares_a_secret_variable_under_x_swarmlet(swarm):
     Path("stack.yml").write_text(STACK)
 
     swarm.run("stack", "deploy", "-d", "-c", "stack.yml", "shop")

@@ -42,7 +42,7 @@ def test_a_hook_url_uses_a_host_with_a_valid_certificate_and_prefers_the_service
     assert result.stderr == ""
 
 
-def test_a_chosen_name_must_have_a_route_and_gets_a_warning_without_a_certificate(cluster):
+def test_a_chosen_hook_host_must_have_a_route_and_gets_a_warning_without_a_certificate(cluster):
     refused = cluster.run("service", "hook", "create", "--route=other.example.com", "job")
     warned = cluster.run("service", "hook", "create", "--route=a.example.org", "job")
 

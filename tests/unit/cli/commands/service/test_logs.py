@@ -15,7 +15,7 @@ from swarmlet.client import client
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, node, service, task
 
 
-def test_logs_carry_task_and_node(daemon: FakeDaemon) -> None:
+def test_log_lines_are_prefixed_with_task_and_node(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service(replicas=10)
     daemon.nodes = [node(1, "one")]
     daemon.tasks = [task(1)]
@@ -52,7 +52,7 @@ def test_logs_carry_task_and_node(daemon: FakeDaemon) -> None:
     assert daemon.asked(pb.ServiceLogsRequest)[1].options.tail == -1
 
 
-def test_logs_are_followed_with_whole_ids_where_asked(daemon: FakeDaemon) -> None:
+def test_followed_logs_show_untruncated_ids_on_request(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.tasks = [task(1)]
     daemon.logs = [
@@ -68,7 +68,7 @@ def test_logs_are_followed_with_whole_ids_where_asked(daemon: FakeDaemon) -> Non
 @pytest.mark.parametrize(
     ("flags", "said"), [((), "0 1 2 2b 3 4 5"), (("--follow",), "0 1 2 2b 3 5 4")], ids=["all", "follow"]
 )
-def test_existing_lines_of_different_tasks_are_in_the_order_of_their_times(
+def test_existing_lines_of_different_tasks_are_sorted_by_time(
     daemon: FakeDaemon, flags: tuple[str, ...], said: str
 ) -> None:
     daemon.services[SERVICE_ID] = service()
@@ -93,7 +93,7 @@ def test_existing_lines_of_different_tasks_are_in_the_order_of_their_times(
 
 
 @pytest.mark.parametrize(("is_incomplete", "status"), [(False, 0), (True, 1)])
-def test_following_fails_only_if_the_missing_lines_never_came(
+def test_following_logs_fails_only_if_missing_lines_never_arrive(
     daemon: FakeDaemon, is_incomplete: bool, status: int
 ) -> None:
     daemon.services[SERVICE_ID] = service()
@@ -107,7 +107,7 @@ def test_following_fails_only_if_the_missing_lines_never_came(
     assert (result.exit_code, result.stderr) == (status, "two is down\n")
 
 
-def test_more_lines_than_are_sorted_are_shown_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lines_beyond_the_sort_limit_are_still_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "SORTED_BYTES_MAX", 2_000)
     times = [5, 4, 3, 9, 8, 7, 6]
 
@@ -143,7 +143,7 @@ def test_logs_of_an_unknown_service_fail(daemon: FakeDaemon) -> None:
     assert (result.exit_code, result.stderr) == (1, "no such task or service: nope\n")
 
 
-def test_logs_go_on_with_another_manager_where_the_first_was_lost(daemon: FakeDaemon) -> None:
+def test_logs_resume_on_another_manager_at_the_point_of_interruption(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.tasks = [task(1)]
     line = pb.LogLine(task_id=task(1).id, stream=pb.LOG_STREAM_STDOUT, data=b"hello")

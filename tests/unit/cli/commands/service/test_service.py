@@ -59,7 +59,7 @@ def test_create_prints_the_id_and_the_progress_until_convergence(daemon: FakeDae
 
 
 @pytest.mark.integration
-def test_interrupted_wait_leaves_the_operation_going(daemon: FakeDaemon) -> None:
+def test_interrupting_the_wait_does_not_cancel_the_operation(daemon: FakeDaemon) -> None:
     daemon.watch = [seen(service(replicas=1), snapshot=True)]
     # A shell that starts the tests in the background has them ignore interrupts.
     interruptible = ["env", "--default-signal=INT", sys.executable, "-m", "swarmlet"]
@@ -92,7 +92,7 @@ COMPLETING = {
     [("click", {}), ("swarmlet.client.client", {}), ("swarmlet.client.requests", COMPLETING)],
     ids=["while it starts", "while it works", "while the shell completes a word"],
 )
-def test_an_interrupted_command_ends_without_a_word(module: str, environment: dict[str, str]) -> None:
+def test_an_interrupted_command_exits_silently(module: str, environment: dict[str, str]) -> None:
     code = f"""
 import os, signal, sys
 
@@ -151,7 +151,7 @@ def test_a_wait_fails_if_the_manager_has_no_leader(
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("flag", "waits"), [("-d=false", 1), ("-d=true", 0), ("-qd=true", 0), ("-qd=0", 1)])
-def test_short_switches_take_a_value_too(daemon: FakeDaemon, flag: str, waits: int) -> None:
+def test_short_boolean_flags_accept_a_value(daemon: FakeDaemon, flag: str, waits: int) -> None:
     daemon.watch = [seen(service(replicas=0), snapshot=True)]
 
     assert daemon.run("service", "create", flag, "nginx").exit_code == 0
@@ -167,7 +167,7 @@ def test_detached_create_only_prints_the_id(daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.integration
-def test_quiet_create_waits_without_a_word(daemon: FakeDaemon) -> None:
+def test_quiet_create_waits_without_printing_progress(daemon: FakeDaemon) -> None:
     daemon.watch = [seen(service(replicas=1), task(1), snapshot=True)]
 
     result = daemon.run("service", "create", "-q", "nginx")
@@ -200,7 +200,7 @@ def test_two_writes_have_two_operation_ids(daemon: FakeDaemon) -> None:
     assert first.operation_id != second.operation_id
 
 
-def test_a_cluster_without_a_leader_is_abandoned_after_the_timeout(daemon: FakeDaemon) -> None:
+def test_a_command_gives_up_after_the_timeout_if_there_is_no_leader(daemon: FakeDaemon) -> None:
     daemon.fail("ListServices", *[(grpc.StatusCode.UNAVAILABLE, "the swarm has no leader")] * 1000)
 
     result = daemon.run("--timeout", "300ms", "service", "ls")
@@ -264,7 +264,7 @@ def test_scale_needs_a_number_of_replicas(daemon: FakeDaemon) -> None:
     )
 
 
-def test_rebalance_without_a_name_asks_for_every_replicated_service(daemon: FakeDaemon) -> None:
+def test_rebalance_without_a_name_covers_every_replicated_service(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     agent = service()
     agent.id, agent.spec.name = "agent", "agent"
@@ -278,7 +278,7 @@ def test_rebalance_without_a_name_asks_for_every_replicated_service(daemon: Fake
     assert (request.service_id, request.rebalance) == (SERVICE_ID, True)
 
 
-def test_paused_update_ends_with_its_reason(daemon: FakeDaemon) -> None:
+def test_a_paused_update_ends_the_command_with_its_reason(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     paused = service(version=6)
     paused.update_status.state = pb.UPDATE_STATE_PAUSED
@@ -295,7 +295,7 @@ def test_paused_update_ends_with_its_reason(daemon: FakeDaemon) -> None:
     )
 
 
-def test_ls_is_dockers_table(daemon: FakeDaemon) -> None:
+def test_ls_prints_dockers_table(daemon: FakeDaemon) -> None:
     listed(daemon)
 
     result = daemon.run("service", "ls")
@@ -306,7 +306,7 @@ def test_ls_is_dockers_table(daemon: FakeDaemon) -> None:
     )
 
 
-def test_ls_joins_neighbouring_ports_and_names_the_address_of_a_bound_one(daemon: FakeDaemon) -> None:
+def test_ls_merges_consecutive_ports_and_shows_the_address_of_a_bound_port(daemon: FakeDaemon) -> None:
     listed(daemon)
     ports = daemon.services[SERVICE_ID].endpoint.ports
     ports.add(target_port=81, published_port=8081)
@@ -340,7 +340,7 @@ def test_ls_in_other_formats(daemon: FakeDaemon) -> None:
     assert """template: :1:2: executing "" at <.Foo>: can't evaluate field Foo""" in wrong.stderr
 
 
-def test_ls_of_nothing_is_the_header_alone(daemon: FakeDaemon) -> None:
+def test_ls_without_services_prints_only_the_header(daemon: FakeDaemon) -> None:
     assert daemon.run("service", "ls").stdout == lines(
         "ID        NAME      MODE      REPLICAS   IMAGE     PORTS"
     )
@@ -387,7 +387,7 @@ def test_ps_shows_history_below_the_newest_task_of_a_slot(daemon: FakeDaemon) ->
     )
 
 
-def test_ps_says_how_long_a_restart_waits_whose_delay_has_grown(daemon: FakeDaemon) -> None:
+def test_ps_shows_the_wait_of_a_restart_whose_delay_has_grown(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     waiting = task(1, pb.TASK_STATE_READY, desired=pb.TASK_STATE_READY)
     waiting.restarts = 4
@@ -399,7 +399,7 @@ def test_ps_says_how_long_a_restart_waits_whose_delay_has_grown(daemon: FakeDaem
     assert result.stdout in ('"ended 4 times, waits 3m0s"\n', '"ended 4 times, waits 2m59s"\n')
 
 
-def test_ps_shows_ids_where_names_are_not_wanted(daemon: FakeDaemon) -> None:
+def test_ps_shows_ids_if_name_resolution_is_off(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.nodes = [node(1, "one")]
     daemon.tasks = [task(1)]
@@ -410,7 +410,7 @@ def test_ps_shows_ids_where_names_are_not_wanted(daemon: FakeDaemon) -> None:
         assert result.stdout == f"{SERVICE_ID}.1@{NODE_IDS[0]}\n"
 
 
-def test_ps_is_narrowed_by_nodes_that_are_named_as_users_do(daemon: FakeDaemon) -> None:
+def test_ps_filters_by_user_facing_node_references(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.nodes = [node(1, "one"), node(2, "two")]
 
@@ -425,7 +425,7 @@ def test_ps_is_narrowed_by_nodes_that_are_named_as_users_do(daemon: FakeDaemon) 
 
 
 @pytest.mark.parametrize("words", [("service", "ps", "web"), ("node", "ps", "one")])
-def test_ps_shortens_what_is_long_unless_told_otherwise(daemon: FakeDaemon, words: tuple[str, ...]) -> None:
+def test_ps_truncates_long_values_by_default(daemon: FakeDaemon, words: tuple[str, ...]) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.nodes = [node(1, "one")]
     reason = "no suitable node (insufficient resources on 3 nodes)"
@@ -439,7 +439,7 @@ def test_ps_shortens_what_is_long_unless_told_otherwise(daemon: FakeDaemon, word
     assert whole.stdout == f'{task(1).id} {pinned} "{reason}"\n'
 
 
-def test_ps_names_the_services_that_are_not_there(daemon: FakeDaemon) -> None:
+def test_ps_reports_services_that_do_not_exist(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.tasks = [task(1)]
 

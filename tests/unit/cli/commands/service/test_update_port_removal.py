@@ -42,7 +42,9 @@ def publish(daemon: FakeDaemon, *texts: str) -> None:
         ("8443", ["8443:80"]),
     ],
 )
-def test_a_published_port_is_removed_as_it_is_named(daemon: FakeDaemon, named: str, gone: list[str]) -> None:
+def test_a_published_port_is_removed_by_the_form_given_in_the_flag(
+    daemon: FakeDaemon, named: str, gone: list[str]
+) -> None:
     publish(daemon, *PUBLISHED)
 
     result = daemon.run("service", "update", "-d", "--publish-rm", named, "web")
@@ -77,7 +79,7 @@ def test_a_port_that_is_not_published_cannot_be_removed(daemon: FakeDaemon, name
         (["192.0.2.1:53:53"], ["53:53"], [""]),
     ],
 )
-def test_adding_a_port_drops_no_address(
+def test_adding_a_port_keeps_the_host_addresses_of_other_ports(
     daemon: FakeDaemon, before: list[str], added: list[str], addresses: list[str]
 ) -> None:
     publish(daemon, *before)

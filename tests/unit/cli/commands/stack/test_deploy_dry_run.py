@@ -76,7 +76,7 @@ def test_the_exit_code_tells_changed_from_unchanged_and_from_refused(shop: Clust
 
 
 @pytest.mark.parametrize("flag", ["--exit-code", "--format=json"])
-def test_flags_of_a_dry_run_never_deploy(shop: Cluster, flag: str) -> None:
+def test_dry_run_flags_never_cause_a_deployment(shop: Cluster, flag: str) -> None:
     before = shop.versions()
 
     for result in (
@@ -132,7 +132,7 @@ def test_a_dry_run_previews_a_service_update_and_a_rollback(shop: Cluster) -> No
     assert "Env[COLOUR]: changed (not shown)" in dry_run("--rollback").stdout
 
 
-def test_credentials_are_a_change_only_if_they_differ(shop: Cluster, monkeypatch) -> None:
+def test_registry_credentials_count_as_a_change_only_if_they_differ(shop: Cluster, monkeypatch) -> None:
     update = ("service", "update", "--detach", "--with-registry-auth", "shop_web")
     monkeypatch.setattr(change, "_credentials", lambda *_: b"password")
 

@@ -28,7 +28,7 @@ def deploy(cluster: Cluster, text: str) -> str:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-def test_files_are_read_however_they_were_saved(
+def test_files_are_read_regardless_of_encoding_and_line_endings(
     cluster: Cluster, tmp_path: Path, encoding: str, newline: str
 ) -> None:
     files = {"stack.yml": STACK, ".env": "OTHER=b\nNAME=café\n", "web.env": "A=é\nB=2\n"}
@@ -64,7 +64,7 @@ def test_quotes_in_an_env_file_get_a_warning(cluster: Cluster, tmp_path: Path) -
     assert created.stderr.startswith(f"{tmp_path}/a.env:1: quotes are part of the value")
 
 
-def test_nothing_is_created_of_a_file_with_mistakes(cluster: Cluster) -> None:
+def test_a_file_with_errors_creates_no_object(cluster: Cluster) -> None:
     text = "services:\n  web:\n    image: web\n    port: [80]\n    networks: [front]\n"
 
     result = cluster.run("stack", "deploy", "-c", "-", "shop", input=text)
@@ -91,7 +91,7 @@ def test_changed_settings_of_an_existing_network_are_reported_as_not_applied(clu
     assert reported in changed
 
 
-def test_what_config_writes_can_be_deployed(cluster: Cluster) -> None:
+def test_the_output_of_stack_config_can_be_deployed(cluster: Cluster) -> None:
     text = 'services: {db: {image: a, healthcheck: {test: "pg_isready -U $$PGUSER"}}}'
 
     written = cluster.run("stack", "config", "-c", "-", input=text).stdout

@@ -65,7 +65,7 @@ def undone(output):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("command", ["compose", "stack"])
-def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(cluster, deploy, update):
+def test_overwritten_settings_are_listed_by_key_before_the_update_and_in_a_dry_run(cluster, deploy, update):
     update("--publish-add=published=8081,target=80,source=preserve", "--publish-add=79:80")
     update("--env-add=PASSWORD=hush", "--update-delay=1s")
     complete_update(cluster)
@@ -81,7 +81,7 @@ def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(cl
     assert UNDOES not in deploy("user: you")
 
 
-def test_the_advice_restores_undone_settings_of_an_unfinished_update(cluster, deploy, update):
+def test_the_advice_restores_overwritten_settings_of_an_unfinished_update(cluster, deploy, update):
     update("--env-add=PASSWORD=hush")
 
     output = deploy(f"{PORTS}, user: me")
@@ -92,7 +92,7 @@ def test_the_advice_restores_undone_settings_of_an_unfinished_update(cluster, de
     assert "PASSWORD=hush" in cluster.service("shop_web").spec.task_template.container_spec.env
 
 
-def test_settings_that_the_file_has_taken_over_or_made_itself_are_not_named(deploy, update):
+def test_settings_adopted_or_set_by_the_file_are_not_reported_as_overwritten(deploy, update):
     update(
         "--constraint-add=node.role==manager",
         "--user=other",
@@ -109,7 +109,7 @@ def test_settings_that_the_file_has_taken_over_or_made_itself_are_not_named(depl
 
 
 @pytest.mark.integration
-def test_a_rollback_brings_back_the_origin_of_a_setting(deploy, update):
+def test_a_rollback_restores_the_recorded_origin_of_a_setting(deploy, update):
     update("--env-add=FIX=1")
     deploy(f"{PORTS}, user: me")
     update("--to=2", command="rollback")

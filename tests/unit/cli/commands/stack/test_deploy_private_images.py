@@ -53,7 +53,7 @@ def stored(cluster):
     return container.image, credentials.decode(container.pull_auth)["password"]
 
 
-def test_the_services_login_finds_a_new_push(cluster, registry):
+def test_the_services_stored_login_resolves_a_newly_pushed_image(cluster, registry):
     registry.log_in("")
 
     output = deploy(cluster, registry.stack, "--detach")
@@ -84,7 +84,7 @@ def test_a_login_that_fails_does_not_replace_one_that_works(cluster, registry):
 
 
 @pytest.mark.parametrize("flag", ["--detach", "--dry-run"])
-def test_staying_on_the_old_digest_for_want_of_a_login_is_an_error(cluster, registry, flag):
+def test_keeping_the_old_digest_because_a_login_is_missing_is_an_error(cluster, registry, flag):
     registry.password = "second"
     before = cluster.versions()
 

@@ -26,7 +26,7 @@ def rotate(cluster, kind):
 
 
 @KINDS
-def test_a_stale_file_is_refused_whole(cluster, kind):
+def test_a_file_with_stale_secret_data_is_refused_entirely(cluster, kind):
     rotated = rotate(cluster, kind)
     before = cluster.versions()
 
@@ -39,7 +39,7 @@ def test_a_stale_file_is_refused_whole(cluster, kind):
 
 
 @KINDS
-def test_force_overwrites_the_data_and_makes_it_the_stacks_again(cluster, kind):
+def test_force_overwrites_the_secret_and_returns_its_ownership_to_the_stack(cluster, kind):
     rotate(cluster, kind)
 
     deploy(cluster, kind, "first", "--force")
@@ -61,13 +61,13 @@ def test_a_file_with_the_rotated_data_updates_no_service_and_may_change_the_data
 
 
 @KINDS
-def test_data_that_was_created_by_hand_is_not_overwritten(cluster, kind):
+def test_a_manually_created_secret_is_not_overwritten(cluster, kind):
     cluster.run(kind, "create", "shop_key", "-", input="mine")
 
     assert "was created outside the stack" in deploy(cluster, kind, "first").stderr
 
 
-def test_labels_alone_and_secrets_of_no_stack_get_no_warning(cluster):
+def test_label_only_changes_and_secrets_outside_any_stack_get_no_warning(cluster):
     deploy(cluster, "secret", "first")
     cluster.run("secret", "create", "own", "-", input="one")
 
@@ -78,7 +78,7 @@ def test_labels_alone_and_secrets_of_no_stack_get_no_warning(cluster):
     assert deploy(cluster, "secret", "second").exit_code == 0
 
 
-def test_users_with_pre_start_get_new_data_only_after_the_others_have_converged(cluster):
+def test_services_with_pre_start_get_a_new_secret_only_after_the_others_have_converged(cluster):
     def data(name):
         (used,) = cluster.service(name).spec.task_template.container_spec.secrets
         return cluster.view.secrets.get(used.secret_id).spec.data

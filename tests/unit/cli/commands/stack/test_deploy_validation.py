@@ -47,7 +47,7 @@ OWN = "networks: {n: }\n"
         ),
     ],
 )
-def test_a_stack_is_refused_whole(cluster: Cluster, text: str, message: str) -> None:
+def test_an_invalid_stack_is_refused_entirely(cluster: Cluster, text: str, message: str) -> None:
     # No manager knows volume claims.
     cluster.view.clusters.put(a_cluster(id=next(iter(cluster.view.clusters)).id))
     cluster.run("service", "create", "--detach", "--name", "other", "--publish", "8080:80", "a")

@@ -76,7 +76,7 @@ def test_an_unchanged_deploy_changes_nothing_and_waits_for_nothing(
     )
 
 
-def test_a_template_driver_that_is_gone_from_the_file_is_taken_away(cluster: Cluster) -> None:
+def test_a_template_driver_removed_from_the_file_is_removed_from_the_object(cluster: Cluster) -> None:
     templated = "{template_driver: golang, "
     deploy(cluster, SHOP.replace("{content:", f"{templated}content:").replace("{env", f"{templated}env"))
 
@@ -88,7 +88,7 @@ def test_a_template_driver_that_is_gone_from_the_file_is_taken_away(cluster: Clu
         assert not found.spec.HasField("templating")
 
 
-def test_a_quiet_deploy_waits_without_a_word_about_it(cluster: Cluster) -> None:
+def test_a_quiet_deploy_waits_without_printing_progress(cluster: Cluster) -> None:
     cluster.failing.add("shop_db")
 
     output = deploy(cluster, SHOP, "--quiet", fails=True)
@@ -97,7 +97,7 @@ def test_a_quiet_deploy_waits_without_a_word_about_it(cluster: Cluster) -> None:
     assert "shop_db: " not in output
 
 
-def test_nodes_get_the_users_credentials_for_the_registry_where_asked(
+def test_nodes_get_the_users_registry_credentials_on_request(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "config.json").write_text('{"auths": {"reg.example:5000": {"auth": "bWU6c2VjcmV0"}}}')
@@ -122,7 +122,7 @@ def test_nodes_get_the_users_credentials_for_the_registry_where_asked(
     assert cluster.versions() == stored
 
 
-def test_only_what_has_changed_is_waited_for(cluster: Cluster) -> None:
+def test_deploy_waits_only_for_changed_services(cluster: Cluster) -> None:
     deploy(cluster)
     db = cluster.service("shop_db").version.index
 
@@ -204,7 +204,7 @@ def test_a_stuck_service_does_not_hide_the_results_of_the_others(cluster: Cluste
     assert ": converged" not in again
 
 
-def test_changed_data_is_a_new_version_that_the_services_are_updated_to(
+def test_changed_secret_or_config_data_creates_a_version_and_updates_its_services(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTHER", "changed")
@@ -268,7 +268,7 @@ def test_a_deploy_keeps_a_concurrent_change_by_the_autoscaler(
     assert (web.task_template.container_spec.image, web.mode.replicated.replicas) == ("b:latest", 3)
 
 
-def test_prune_removes_the_services_that_are_no_longer_there(cluster: Cluster) -> None:
+def test_prune_removes_services_that_are_no_longer_in_the_file(cluster: Cluster) -> None:
     deploy(cluster)
     smaller = "services: {db: {image: db:1, networks: [front]}}\nnetworks: {front: }\n"
 
@@ -278,7 +278,7 @@ def test_prune_removes_the_services_that_are_no_longer_there(cluster: Cluster) -
     assert [service.spec.name for service in cluster.view.services] == ["shop_db"]
 
 
-def test_an_image_that_is_the_same_keeps_its_digest_unless_it_is_always_looked_up(cluster: Cluster) -> None:
+def test_an_unchanged_image_keeps_its_digest_unless_resolve_image_is_always(cluster: Cluster) -> None:
     one = "services: {web: {image: 'web:1'}}"
     deploy(cluster, one, "--detach")
     pinned = f"web:1@sha256:{'a' * 64}"
@@ -292,7 +292,7 @@ def test_an_image_that_is_the_same_keeps_its_digest_unless_it_is_always_looked_u
 
 @pytest.mark.integration
 @pytest.mark.parametrize("is_here", [True, False])
-def test_images_are_pinned_and_stay_so_while_the_registry_is_away(cluster: Cluster, is_here: bool) -> None:
+def test_images_stay_pinned_while_the_registry_is_unreachable(cluster: Cluster, is_here: bool) -> None:
     if is_here:
         cluster.runtime = "docker"
     else:
@@ -317,7 +317,7 @@ def test_images_are_pinned_and_stay_so_while_the_registry_is_away(cluster: Clust
 
 
 @pytest.mark.integration
-def test_a_deploy_goes_back_to_the_files_image_also_while_the_registry_is_away(cluster: Cluster) -> None:
+def test_a_deploy_restores_the_files_image_even_while_the_registry_is_unreachable(cluster: Cluster) -> None:
     cluster.runtime = "docker"
     with answering(lambda _path, _request: (404, {}, b"")) as registry:
         pass
@@ -375,7 +375,7 @@ def test_services_and_tasks_of_a_stack_are_narrowed_by_filters(cluster: Cluster)
     assert (services.stdout, tasks.stdout) == ("shop_web\n", "shop_web.1\n")
 
 
-def test_ids_of_a_stack_are_as_long_as_dockers(cluster: Cluster) -> None:
+def test_stack_listings_truncate_ids_like_docker(cluster: Cluster) -> None:
     deploy(cluster, "services: {web: {image: 'web:1'}}")
     web = cluster.service("shop_web")
     (task,) = cluster.view.tasks
@@ -461,7 +461,7 @@ def test_a_wait_for_former_tasks_may_be_interrupted(
 
 
 @pytest.mark.integration
-def test_a_quiet_deploy_waits_for_former_tasks_without_a_word(
+def test_a_quiet_deploy_waits_silently_for_tasks_of_a_removed_stack(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Ending(Display):
@@ -555,7 +555,7 @@ def test_config_prints_the_final_file(cluster: Cluster, tmp_path: Path) -> None:
     assert "image: $IMAGE" in raw.stdout
 
 
-def test_logs_are_those_of_all_services(cluster: Cluster) -> None:
+def test_stack_logs_include_all_services(cluster: Cluster) -> None:
     deploy(cluster)
 
     logs = cluster.run("stack", "logs", "--raw", "shop")

@@ -31,7 +31,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield found
 
 
-def test_networks_configs_and_services_are_made_again(cluster: Cluster) -> None:
+def test_import_recreates_networks_configs_and_services(cluster: Cluster) -> None:
     output = cluster.run("swarm", "import", str(FILE)).output
 
     assert output == "Created network back\nCreated config motd\nCreated service shop\n"
@@ -90,7 +90,7 @@ def test_a_second_import_changes_nothing(cluster: Cluster) -> None:
     assert output == "Network back already exists\nConfig motd already exists\nService shop already exists\n"
 
 
-def test_missing_secrets_are_named_before_anything_is_made(tmp_path: Path) -> None:
+def test_missing_secrets_are_reported_before_anything_is_created(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "s.sock", make_fixture())
     with served(cluster):
         result = cluster.run("swarm", "import", str(FILE))
@@ -110,7 +110,7 @@ def test_a_service_without_its_network_says_what_to_add() -> None:
 @pytest.mark.parametrize(
     "text", ["no", "{}", "[1]", '[{"Driver": "overlay"}]', '[{"Spec": {"TaskTemplate": 1}}]']
 )
-def test_what_docker_does_not_print_is_refused(text: str) -> None:
+def test_input_that_is_not_docker_inspect_output_is_refused(text: str) -> None:
     with pytest.raises(CliError, match='this is not what "docker inspect" prints'):
         read(text)
 

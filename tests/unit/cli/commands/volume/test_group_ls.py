@@ -39,7 +39,7 @@ def test_a_volume_is_current_only_if_it_is_used_or_chosen_among_copies(cluster):
 
 
 @pytest.mark.parametrize("template", ["json", "{{json .}}"])
-def test_both_spellings_of_json_have_the_sizes(cluster, monkeypatch, template):
+def test_both_json_format_options_include_the_sizes(cluster, monkeypatch, template):
     monkeypatch.setattr(group, "_sizes", lambda _client: {("one", "used"): 2000})
 
     listed = cluster.run("volume", "ls", "--format", template).stdout

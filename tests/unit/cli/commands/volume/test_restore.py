@@ -80,7 +80,7 @@ def test_the_undo_advice_for_a_stopped_database_is_to_deploy_its_former_image_fi
 
 
 @pytest.mark.parametrize("target", ["shop_web", "shop_uploads"])
-def test_a_user_at_a_terminal_is_asked_before_a_service_gets_the_data_of_another(monkeypatch, capsys, target):
+def test_a_terminal_user_must_confirm_restoring_another_services_data(monkeypatch, capsys, target):
     service = pb.Service(spec={"name": "shop_web"})
     service.spec.task_template.container_spec.mounts.add(source="shop_uploads")
     client = Mock(find=Mock(return_value=[service]))
