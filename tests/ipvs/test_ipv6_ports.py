@@ -9,21 +9,21 @@ from swarmlet.network.ingress.ipvs import IPVS
 from tests.network.ingress.ipv6_contract import (
     daemon,
     pytestmark,
-    test_a_port_in_host_mode_follows_the_swarms_setting,
-    test_a_server_on_ipv6_sees_the_client_and_one_on_ipv4_the_node,
+    test_a_host_mode_port_follows_the_swarms_ipv6_setting,
     test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones,
-    test_clients_outside_and_on_the_host_reach_every_task_which_sees_the_node,
-    test_connections_survive_a_change_of_the_port_that_has_their_targets_number,
+    test_an_ipv6_server_sees_the_client_address_and_an_ipv4_server_the_node_address,
+    test_connections_survive_changes_to_a_published_port_numbered_like_their_target_port,
+    test_external_and_local_clients_reach_every_task_which_sees_the_nodes_address,
 )
 
 __all__ = [
     "daemon",
     "pytestmark",
-    "test_a_port_in_host_mode_follows_the_swarms_setting",
-    "test_a_server_on_ipv6_sees_the_client_and_one_on_ipv4_the_node",
+    "test_a_host_mode_port_follows_the_swarms_ipv6_setting",
     "test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones",
-    "test_clients_outside_and_on_the_host_reach_every_task_which_sees_the_node",
-    "test_connections_survive_a_change_of_the_port_that_has_their_targets_number",
+    "test_an_ipv6_server_sees_the_client_address_and_an_ipv4_server_the_node_address",
+    "test_connections_survive_changes_to_a_published_port_numbered_like_their_target_port",
+    "test_external_and_local_clients_reach_every_task_which_sees_the_nodes_address",
 ]
 
 

@@ -177,7 +177,7 @@ class BalancerConformance:
 
         assert sorted(bench.who(4)) == ["caller", "caller", "one", "one"]
 
-    def test_what_the_caller_forwards_is_balanced_as_its_own_packets_are(self, bench: Bench) -> None:
+    def test_packets_forwarded_by_the_caller_are_balanced_like_its_own(self, bench: Bench) -> None:
         bench.serve("one", "two")
         bench.serve("one", protocol=UDP)
         vip, caller = bench.at(VIP), str(bench.address("caller"))
@@ -195,7 +195,7 @@ class BalancerConformance:
             assert {client.send_request(vip, PORT, each)[0] for each in (TCP, TCP, UDP)} == {"one"}
             assert bench.who() == ["one"]
 
-    def test_the_address_answers_a_ping_also_without_a_backend(self, bench: Bench) -> None:
+    def test_the_virtual_ip_answers_a_ping_even_without_a_backend(self, bench: Bench) -> None:
         bench.sync(bench.service("one"), bench.service(vip=OTHER_VIP))
 
         assert bench.client.pings(bench.at(VIP))
@@ -212,7 +212,7 @@ class BalancerConformance:
         with pytest.raises(refusals), bench.client.connect(bench.at(VIP), PORT, UDP) as asking:
             again(asking)
 
-    def test_a_service_gets_its_first_backend(self, bench: Bench) -> None:
+    def test_a_service_becomes_reachable_when_it_gets_its_first_backend(self, bench: Bench) -> None:
         bench.serve("one")
         bench.sync(bench.service())
 
@@ -232,7 +232,7 @@ class BalancerConformance:
         assert again(held)[0] == "one"
         held.close()
 
-    def test_the_last_backend_drains_while_newcomers_are_refused(self, bench: Bench) -> None:
+    def test_the_last_backend_drains_while_new_connections_are_refused(self, bench: Bench) -> None:
         bench.serve("one")
         bench.sync(bench.service("one"))
         with bench.client.connect(bench.at(VIP), PORT) as held:
@@ -279,7 +279,7 @@ class BalancerConformance:
 
             assert again(flow)[0] == "two"
 
-    def test_changes_of_a_service_that_is_not_called_do_not_read_conntrack_again(
+    def test_changes_to_an_uncalled_service_do_not_reread_conntrack(
         self, bench: Bench, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         bench.serve("one")
@@ -343,7 +343,7 @@ class BalancerConformance:
 
         assert bench.who(2, vip=OTHER_VIP) == ["two", "two"]
 
-    def test_a_service_that_is_gone_has_no_address_any_more(self, bench: Bench) -> None:
+    def test_the_virtual_ip_of_a_removed_service_is_removed(self, bench: Bench) -> None:
         bench.serve("one")
         bench.sync(bench.service("one"), bench.service("one", vip=OTHER_VIP))
 

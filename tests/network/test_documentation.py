@@ -125,7 +125,7 @@ def with_applets(root: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("page", ON_HOSTS, ids=lambda page: page.stem)
-def test_commands_of_a_page_print_what_it_shows(reader: Reader, page: Path) -> None:
+def test_documented_commands_print_the_documented_output(reader: Reader, page: Path) -> None:
     reader.remove_all()
     for block in blocks(page):
         if not block.not_run:

@@ -183,7 +183,7 @@ def writing(database):
 
 
 @pytest.mark.parametrize("name", ["postgres", "postgres18", "mariadb", "mysql"])
-def test_every_row_comes_back_and_the_present_password_works(site, name):
+def test_a_restore_brings_back_every_row_and_the_current_password_works(site, name):
     is_postgres = name.startswith("postgres")
     flags = ["--env=POSTGRES_INITDB_ARGS=--auth=scram-sha-256"] if name == "postgres18" else []
     with deployed(site, name, *flags) as db:
@@ -234,7 +234,7 @@ def test_every_row_comes_back_and_the_present_password_works(site, name):
 
 
 @pytest.mark.parametrize("name", ["mariadb", "mysql"])
-def test_with_a_random_root_password_the_applications_database_comes_back(site, name):
+def test_the_application_database_is_restored_despite_a_random_root_password(site, name):
     with deployed(site, name, root="MYSQL_RANDOM_ROOT_PASSWORD=1") as db:
         db.run("backup", "now", "db")
         site.wait_until_idle()
@@ -245,7 +245,7 @@ def test_with_a_random_root_password_the_applications_database_comes_back(site, 
         assert db.sql("SELECT COUNT(*) FROM orders") == "500"
 
 
-def test_a_rehearsal_fails_for_a_truncated_dump_and_an_empty_one(site, tmp_path):
+def test_a_restore_test_fails_for_a_truncated_or_empty_dump(site, tmp_path):
     with deployed(site, "postgres") as db:
         db.run("backup", "now", "db")
         db.run("backup", "export", "--output", str(tmp_path / "dump"), "db")
@@ -276,7 +276,9 @@ def as_notepad_saves_it(dump):
     ],
     ids=["postgres", "mariadb"],
 )
-def test_a_file_is_loaded_whole_or_refused_with_its_cause(site, tmp_path, name, dump_command, client, other):
+def test_a_dump_file_is_loaded_completely_or_refused_with_the_cause(
+    site, tmp_path, name, dump_command, client, other
+):
     file = tmp_path / "dump"
 
     def from_file(content, *flags):
@@ -376,7 +378,7 @@ def test_custom_backup_commands_restore_everything_or_nothing(site):
         assert db.sql("SELECT COUNT(*) FROM orders") == "500"
 
 
-def test_a_dump_that_is_loaded_outside_of_the_volume_is_not_restored(site):
+def test_a_restore_fails_if_the_dump_is_loaded_outside_the_volume(site):
     with deployed(site, "postgres", target="/elsewhere") as db:
         db.use_commands(DUMPALL, "cat >/dev/null")
         db.run("backup", "now", "db")

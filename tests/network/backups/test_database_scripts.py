@@ -243,7 +243,7 @@ def test_without_a_running_server_only_the_variables_override_the_backup(new_ser
 
 
 @pytest.mark.parametrize("name", ["postgres", "mariadb", "mysql"])
-def test_a_copy_keeps_its_own_passwords(new_server, name):
+def test_a_database_copy_keeps_its_own_passwords(new_server, name):
     production = with_accounts(new_server(name), "production")
     staging = new_server(name, password="second")
     staging.add_account("report", "staging")
@@ -257,7 +257,7 @@ def test_a_copy_keeps_its_own_passwords(new_server, name):
 
 
 @pytest.mark.parametrize("name", ["postgres", "postgres18"])
-def test_settings_and_login_rules_of_postgres_come_back(new_server, name):
+def test_postgres_settings_and_login_rules_are_restored(new_server, name):
     live = new_server("postgres")
     live.add_account("banned", "word")
     live.sql(

@@ -56,7 +56,7 @@ def test_schedule_makes_backups_and_retention_removes_old_ones(site):
         ("echo half; sleep 600", "did not finish within 10s"),
     ],
 )
-def test_dump_that_fails_is_no_backup(site, command, error):
+def test_a_failed_dump_is_not_stored_as_a_backup(site, command, error):
     site.serve(
         "broken", "--backup-command", command, "--backup-timeout", "10s" if "sleep" in command else "0s"
     )
@@ -138,7 +138,7 @@ def test_large_dump_fails_at_once_when_the_repository_is_full(site):
         site.garage.garage("bucket", "set-quotas", "--max-size", "none", "backups")
 
 
-def test_files_that_vanish_fail_no_backup_and_a_rehearsal_leaves_nothing(site):
+def test_vanishing_files_do_not_fail_a_backup_and_a_restore_test_leaves_nothing(site):
     churn = "n=$((n + 1)); mkdir $n; for part in $(busybox seq 40); do echo >$n/$part; done"
     site.serve("busy", script=f"cd /data; while :; do {churn}; busybox rm -rf $((n - 5)); done")
 

@@ -75,7 +75,7 @@ def set_restore_command(shop, command):
     shop.lab.swarmlet("service", "update", "-d", "--backup-restore-command", command, "shop_db")
 
 
-def test_files_of_an_earlier_time_come_back_and_the_present_ones_are_kept(site, shop):
+def test_a_restore_brings_back_earlier_files_and_keeps_a_copy_of_the_current_ones(site, shop):
     before, home = datetime.now(UTC), shop.node_of("shop_web")
     shop.inside("shop_web", "echo second >/data/photo")
     site.back_up("shop_web")
@@ -139,7 +139,7 @@ def test_a_wrong_password_and_an_unreachable_repository_are_reported(site, shop)
     assert shop.inside("shop_web", "cat /data/photo") == photo
 
 
-def test_a_node_without_room_is_refused(site, shop):
+def test_a_restore_on_a_node_without_disk_space_is_refused(site, shop):
     small = next(node for node in NODES if node not in (shop.node_of("shop_web"), shop.node_of("shop_db")))
     volumes = shop.lab.shell(small, "docker info -f '{{.DockerRootDir}}'") + "/volumes"
     shop.lab.shell(small, f"mount -t tmpfs -o size=20m tmpfs {volumes}")
@@ -163,7 +163,7 @@ def test_a_nodes_own_copy_is_restored_once_no_task_uses_it(site, shop):
 
 
 @pytest.mark.parametrize("lost", ["client", "leader", "target"])
-def test_the_next_restore_works_after_a_loss_during_one(site, shop, lost):
+def test_a_restore_works_after_an_earlier_one_was_interrupted_by_a_failure(site, shop, lost):
     lab = shop.lab
     leader = lab.leader()
     target, bystander = (node for node in NODES if node != leader)

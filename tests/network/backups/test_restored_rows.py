@@ -105,7 +105,7 @@ def test_a_volume_that_binds_a_disk_is_restored_on_its_node_and_on_another(site,
     assert shop.rows() == 500
 
 
-def test_a_dump_leaves_the_uploads_that_another_service_saves(site):
+def test_restoring_a_dump_keeps_the_uploads_that_another_service_backs_up(site):
     shop = Shop(site, "app", "--pin-volumes", "--mount", "source=uploads,target=/uploads", *YEARLY, *DUMPS)
     add_reader(site, "uploads")
     shop.set_rows(500)

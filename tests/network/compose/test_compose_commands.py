@@ -104,7 +104,7 @@ def test_run_restart_and_down_use_the_current_project_files(compose, tmp_path):
     assert compose("run", "--no-deps", "app", "busybox", "cat", "/log/last") == "saved\n"
 
 
-def test_an_images_failing_health_check_spares_a_job_and_is_named_for_a_service(lab, compose):
+def test_an_images_failing_health_check_is_ignored_for_a_job_and_reported_for_a_service(lab, compose):
     dockerfile = 'FROM base:1\nHEALTHCHECK --interval=1s --retries=1 CMD ["busybox", "false"]\n'
     for host in ("manager1", "worker1"):
         engine = {"DOCKER_HOST": f"unix://{lab.directory / host / 'docker.sock'}", "DOCKER_BUILDKIT": "0"}
@@ -120,7 +120,7 @@ def test_an_images_failing_health_check_spares_a_job_and_is_named_for_a_service(
     assert "healthcheck: {disable: true}" in output
 
 
-def test_run_builds_and_a_build_for_another_platform_leaves_that_image_alone(
+def test_run_builds_its_image_and_a_build_for_another_platform_does_not_replace_it(
     lab, compose, tmp_path, monkeypatch
 ):
     client = tmp_path / "client"
@@ -166,7 +166,7 @@ services:
 """
 
 
-def test_up_keeps_the_clients_address_and_restarts_the_dependent_that_asks_for_it(lab, compose, tmp_path):
+def test_up_preserves_the_client_address_and_restarts_dependents_that_request_it(lab, compose, tmp_path):
     script = "#!/bin/sh\nprintf 'Content-Type: text/plain\\r\\n\\r\\n'; echo $REMOTE_ADDR\n"
     write(tmp_path, {"compose.yaml": PORTS, "www/cgi-bin/who": script})
     (tmp_path / "www/cgi-bin/who").chmod(0o755)

@@ -195,7 +195,7 @@ def computer(engine):
         shutil.rmtree(root)
 
 
-def test_data_comes_from_a_server_that_has_become_a_node(lab, engine, computer):
+def test_data_is_imported_from_a_server_that_has_become_a_node(lab, engine, computer):
     shop = MovingProject(lab, "blog", *computer[:2])
     stored = shop.start_on_old_server()
 
@@ -222,7 +222,7 @@ def test_data_comes_from_a_server_that_has_become_a_node(lab, engine, computer):
     shop.compose("down")
 
 
-def test_data_comes_through_ssh_from_a_server_that_is_no_node_also_after_a_first_up(lab, computer):
+def test_data_is_imported_over_ssh_from_a_non_node_server_even_after_a_first_up(lab, computer):
     root, environment, server = computer
     lab.swarmlet("swarm", "leave", node=OLD)
     lab.swarmlet("node", "rm", "--force", OLD)

@@ -43,7 +43,7 @@ class TestOnTwoHosts:
     ):
         check_that_uploads_survive(lab, project, tmp_path)
 
-    def test_a_fresh_clone_removes_what_git_dropped_but_no_other_file(self, project, tmp_path):
+    def test_up_from_a_fresh_clone_removes_only_files_deleted_in_git(self, project, tmp_path):
         text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
         files = {
             ".gitignore": "pics\ndist\nuploads\n*.db",
@@ -118,7 +118,9 @@ class TestOnTwoHosts:
 
         assert team.inside("web", "cat /config/users") == "ann bob"
 
-    def test_a_saved_file_is_kept_and_one_that_nobody_writes_spreads_and_fails_over(self, lab, project):
+    def test_a_task_written_file_is_kept_and_services_with_unwritten_files_spread_and_fail_over(
+        self, lab, project
+    ):
         text = """
 services:
   app: {<<: *quick, user: "7:8", volumes: ["./config.json:/app/config.json", "./code:/code:ro"]}
@@ -157,7 +159,7 @@ services:
         lab.swarmlet("compose", "-p", "saver", "cp", str(saver.folder / "code"), "app:/app/config.json")
         assert saver.inside("app", "cat /app/config.json") == "2"
 
-    def test_a_service_that_never_wrote_fails_over_and_one_that_did_waits(self, lab, project):
+    def test_a_service_that_never_wrote_its_folder_fails_over_and_one_that_wrote_waits(self, lab, project):
         text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
         code = project("code", {"compose.yaml": text, "main.py": "1"})
         code.up()
@@ -253,7 +255,7 @@ services:
 
 
 @pytest.mark.parametrize("old_lab", [WITHOUT_OWNERS], indirect=True)
-def test_projects_without_owners_keep_their_tasks_and_data_in_a_script(old_lab, tmp_path):
+def test_a_non_interactive_up_keeps_tasks_and_data_of_projects_without_ownership_lists(old_lab, tmp_path):
     volumes = [
         "./site:/site",
         "./data:/data",

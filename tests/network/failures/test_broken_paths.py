@@ -13,7 +13,7 @@ def lab(tmp_path_factory):
         yield lab
 
 
-def test_requests_and_new_tasks_avoid_the_node_and_nothing_moves(lab):
+def test_requests_and_new_tasks_avoid_a_node_with_a_broken_path_and_no_task_moves(lab):
     lab.until_all_serve(lab.through_mesh)
     before = lab.commands.tasks("web")
 
@@ -28,7 +28,7 @@ def test_requests_and_new_tasks_avoid_the_node_and_nothing_moves(lab):
 
 
 @pytest.mark.slow
-def test_a_drop_in_one_direction_stays_avoided_through_an_update_and_diagnose_names_it(lab):
+def test_a_path_with_one_way_loss_stays_avoided_through_an_update_and_diagnose_reports_it(lab):
     with lab.dropping(VXLAN, one_way=True):
         lab.assert_avoided_and_named([lab.through_mesh, lab.through_address], "UDP port 4789")
         lab.update("web", "--force")

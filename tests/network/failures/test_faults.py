@@ -64,7 +64,7 @@ def arrived(sender, receiver):
     return list(iter(lambda: receiver.recv(2000), b"last"))
 
 
-def test_a_cut_drops_both_directions_until_it_ends(site, ends):
+def test_a_partition_drops_both_directions_until_it_is_healed(site, ends):
     a, b = ends
 
     with faults.cut(site, "host1"):
@@ -86,7 +86,7 @@ def test_a_paused_host_runs_nothing_and_receives_nothing(site, ends):
     assert not processes.is_stopped(first)
 
 
-def test_a_round_trip_takes_its_time(site, ends):
+def test_injected_latency_delays_a_round_trip(site, ends):
     a, b = ends
 
     with faults.slow_links(site, round_trip_seconds=0.25):
@@ -96,7 +96,7 @@ def test_a_round_trip_takes_its_time(site, ends):
         assert monotonic() - began >= 0.25
 
 
-def test_a_lossy_link_drops_a_share(site, ends):
+def test_a_lossy_link_drops_a_fraction_of_the_packets(site, ends):
     a, b = ends
 
     with faults.slow_links(site, loss=0.5):
@@ -106,7 +106,7 @@ def test_a_lossy_link_drops_a_share(site, ends):
     assert 20 < len(arrived(a, b)) < 80
 
 
-def test_a_thin_link_sends_at_its_rate_and_drops_what_overflows_its_queue(site, ends):
+def test_a_rate_limited_link_sends_at_its_rate_and_drops_queue_overflow(site, ends):
     a, b = ends
     began = monotonic()
 
@@ -119,7 +119,7 @@ def test_a_thin_link_sends_at_its_rate_and_drops_what_overflows_its_queue(site, 
     assert monotonic() - began >= count * 0.1
 
 
-def test_a_slow_sync_takes_its_time_and_the_process_outlives_it(tmp_path):
+def test_an_injected_slow_disk_sync_is_delayed_and_the_process_survives(tmp_path):
     script = (
         "import os, sys\nfor _ in sys.stdin: os.fsync(os.open(sys.argv[1], os.O_RDONLY)); print(flush=True)"
     )

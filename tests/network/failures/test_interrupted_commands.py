@@ -133,7 +133,7 @@ def test_a_resumed_deployment_fails_if_a_newer_one_superseded_it(shop, line):
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, -signal.SIGTERM)])
-def test_status_lists_a_half_deployment_until_its_advice_is_followed(shop, number, status):
+def test_status_lists_an_interrupted_deployment_until_its_advice_is_followed(shop, number, status):
     shop.run(UP)
     with shop.started(UP, "2") as command:
         shop.until("2", "1")

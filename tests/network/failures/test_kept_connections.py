@@ -48,7 +48,7 @@ def test_abandoned_connections_end_for_outside_clients_when_their_entry_node_ret
         lab.until_ended(remote)
 
 
-def test_containers_call_and_are_called_while_their_daemon_is_frozen(lab):
+def test_container_traffic_works_both_ways_while_the_daemon_is_frozen(lab):
     lab.until_healthy()
     greeting = "echo | busybox timeout 30 busybox nc -w 20 {} " + str(TARGET)
 

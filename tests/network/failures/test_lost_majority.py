@@ -123,7 +123,7 @@ def test_the_tasks_of_hosts_that_return_are_used_again(site):
     assert "cannot reach" not in warnings_of(site)
 
 
-def test_a_daemon_that_has_had_no_leader_follows_the_loss_and_the_return_of_a_host(site):
+def test_a_leaderless_daemon_notices_the_loss_and_return_of_a_host(site):
     routers = site.routers()
     for node in (SURVIVOR, *OTHERS):
         asyncio.run(site.lab.stop_daemon(node))

@@ -52,7 +52,9 @@ def answers(address: str) -> bool:
     return False
 
 
-def test_a_worker_follows_its_address_unless_one_was_named(site: Commands) -> None:
+def test_a_worker_follows_a_change_of_its_address_unless_the_address_was_set_explicitly(
+    site: Commands,
+) -> None:
     lab = Lab.load(site.directory)
     manager, worker = lab.layout.nodes
     first, second, third = worker.address, *(f"{worker.address.rpartition('.')[0]}.{n}" for n in (33, 34))

@@ -69,7 +69,7 @@ def assert_answers(swarm):
     assert [row["Node"] for row in swarm.rows("service", "stats", "--no-stream", "app")] == [WORKER]
 
 
-def test_a_worker_that_reaches_only_the_followers_stays_ready_and_answers(swarm):
+def test_a_worker_that_reaches_only_the_followers_stays_ready_and_answers_calls(swarm):
     (task,) = swarm.tasks("app")
     relayed, down = logged(swarm, WORKER, RELAYED), times_down(swarm, WORKER)
     certificates = node_of(swarm, WORKER).state_dir / "certificates"
@@ -106,7 +106,7 @@ def test_only_managers_may_forward_calls(swarm):
 
 
 @pytest.mark.slow
-def test_a_worker_that_the_leader_refuses_from_its_start_is_ready_and_returns_later(swarm):
+def test_a_worker_that_starts_without_a_link_to_the_leader_is_ready_and_reconnects_later(swarm):
     leader = swarm.leader()
 
     with refused(swarm, WORKER, leader):
@@ -120,7 +120,7 @@ def test_a_worker_that_the_leader_refuses_from_its_start_is_ready_and_returns_la
 
 
 @pytest.mark.slow
-def test_a_follower_without_a_link_to_the_leader_stays_ready_and_names_it(swarm):
+def test_a_follower_without_a_link_to_the_leader_stays_ready_and_reports_the_leader(swarm):
     leader = swarm.leader()
     apart, other = sorted({"manager1", "manager2", "manager3"} - {leader})
     down = times_down(swarm, apart)

@@ -57,7 +57,7 @@ def test_a_task_that_was_disconnected_by_hand_gets_its_own_address_back(site, co
     assert site.reaches("asker", container, WORKER)
 
 
-def test_dockers_clients_get_the_services_of_a_network_when_they_ask_verbosely(site):
+def test_verbose_network_inspect_gives_docker_clients_the_services_of_the_network(site):
     address = site.commands.lab("env", "--docker").partition("DOCKER_HOST=")[2].split()[0]
 
     with docker.APIClient(address, version="auto") as client:
@@ -89,7 +89,7 @@ def test_a_new_overlay_avoids_the_subnets_of_hosts_and_engines(site):
     assert site.subnet("other") == IPv4Network("10.1.1.0/24")
 
 
-def test_a_network_that_clashes_says_with_what_and_leaves_the_others_alone(site):
+def test_a_conflicting_network_reports_the_conflict_and_does_not_affect_other_networks(site):
     before = site.until(
         lambda: site.engine_networks(WORKER).get("other"), "the engine has the unused network"
     )
@@ -140,7 +140,7 @@ def test_containers_that_restart_always_are_back_after_a_boot_and_stopped_ones_a
         ] * 2
 
 
-def test_a_host_that_joins_with_a_new_state_directory_loses_what_its_earlier_node_left(site):
+def test_rejoining_with_a_new_state_directory_removes_the_former_nodes_leftovers(site):
     former = site.swarmlet("node", "inspect", "-f", "{{.ID}}", WORKER).strip()
     task = site.container("web", WORKER)
     site.commands.kill_daemon(WORKER)
@@ -160,7 +160,7 @@ def test_a_host_that_joins_with_a_new_state_directory_loses_what_its_earlier_nod
     assert "no problem found" in site.swarmlet("network", "diagnose", "web")
 
 
-def test_a_node_that_leaves_takes_its_networks_from_containers_that_still_run(site):
+def test_a_node_that_leaves_disconnects_running_containers_from_its_networks(site):
     site.start_standalone("staying", "front")
 
     site.swarmlet("swarm", "leave", node=WORKER)

@@ -67,14 +67,14 @@ def following(lab: Commands) -> Iterator[Iterator[str]]:
             process.kill()
 
 
-def test_following_begins_with_the_existing_lines_in_order(lab: Commands) -> None:
+def test_following_logs_begins_with_the_existing_lines_in_order(lab: Commands) -> None:
     expected = lab.swarmlet("service", "logs", "--timestamps", f"--tail={TAIL}", "talker")
 
     with following(lab) as lines:
         assert "".join(islice(lines, 2 * TAIL)) == expected
 
 
-def test_a_hung_engine_is_named_and_the_other_node_is_read(lab: Commands) -> None:
+def test_logs_report_a_hung_engine_and_still_show_the_other_nodes_lines(lab: Commands) -> None:
     with hung_engine(lab):
         output = lab.swarmlet("service", "logs", "--tail=1", "talker", fails=True, timeout=30)
 
@@ -82,7 +82,7 @@ def test_a_hung_engine_is_named_and_the_other_node_is_read(lab: Commands) -> Non
     assert "@manager1    | line 8" in output
 
 
-def test_a_follower_gets_the_lines_of_a_hung_engine_once_it_responds(lab: Commands) -> None:
+def test_followed_logs_show_the_lines_of_a_hung_engine_once_it_responds(lab: Commands) -> None:
     with ExitStack() as stack:
         with hung_engine(lab):
             lines = stack.enter_context(following(lab))
@@ -93,7 +93,7 @@ def test_a_follower_gets_the_lines_of_a_hung_engine_once_it_responds(lab: Comman
     assert meanwhile.count("@manager1") == later.count("@worker1") == TAIL
 
 
-def test_a_node_that_is_cut_off_but_still_ready_is_named(lab: Commands) -> None:
+def test_logs_report_a_partitioned_node_that_is_still_ready(lab: Commands) -> None:
     with faults.cut(switch_of(lab), "worker1"):
         output = lab.swarmlet("service", "logs", "--tail=1", "talker", fails=True, timeout=30)
 

@@ -50,7 +50,7 @@ def story(request: pytest.FixtureRequest) -> Iterator[Story]:
         yield Story(commands, request.param)
 
 
-def test_the_hosts_are_of_that_debian(story: Story) -> None:
+def test_the_hosts_run_the_requested_debian_release(story: Story) -> None:
     root = debians.root(story.release) or Path("/")
     assert story.on("worker1", "cat", "/etc/os-release") == (root / "etc/os-release").read_text().strip()
     engine = json.loads(story.on("worker1", "docker", "version", "--format", "{{json .Server}}"))

@@ -122,7 +122,7 @@ def host() -> Iterator[Host]:
             yield host
 
 
-def test_a_task_that_mounts_the_engines_socket_gets_the_swarms_unless_it_opts_out(host: Host) -> None:
+def test_a_task_that_mounts_the_engine_socket_gets_the_swarm_socket_unless_it_opts_out(host: Host) -> None:
     stored = ("service", "inspect", "-f", "{{(index .Spec.TaskTemplate.ContainerSpec.Mounts 0).Source}}")
 
     assert [host.send_request("agent"), host.send_request("agent", "/host/docker.sock")] == ["200", "200"]
@@ -139,7 +139,7 @@ def test_users_in_the_container_need_the_group_of_the_engines_socket(host: Host)
 
 
 @pytest.mark.parametrize(("name", "author"), [("agent", "task:agent.1."), ("plain", "container:plain")])
-def test_a_change_through_a_mounted_socket_is_recorded_as_the_containers(host, name, author):
+def test_a_change_through_a_mounted_socket_is_attributed_to_the_container(host, name, author):
     pid = host.engine.inspect_container(host.container(name))["State"]["Pid"]
 
     assert host.on("python3", "-c", CREATE_CONFIG, str(pid), f"by-{name}") == "201"
@@ -165,7 +165,7 @@ def test_docker_clients_see_a_terminals_line_ends_and_the_host_network(host):
     assert service["Endpoint"] == {"Spec": {"Mode": "vip"}, "VirtualIPs": [{"NetworkID": network["Target"]}]}
 
 
-def test_the_traefik_stack_of_the_tutorials_routes(host: Host) -> None:
+def test_the_traefik_stack_from_tutorials_routes_requests(host: Host) -> None:
     try:
         program = traefik.program()
     except EngineMissing as reason:

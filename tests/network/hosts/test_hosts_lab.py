@@ -118,7 +118,7 @@ def test_hosts_and_the_machine_reach_a_host_at_its_address(lab: HostsLab) -> Non
     assert subprocess.run(connect, check=False).returncode == 0
 
 
-def test_a_secret_is_in_the_memory_of_its_users_host_alone(lab: HostsLab) -> None:
+def test_a_secret_exists_only_in_memory_on_the_host_that_runs_its_task(lab: HostsLab) -> None:
     password = canary.fresh()
     lab.commands.swarmlet("secret", "create", "password", "-", stdin=password)
     secret = ("--secret", "source=password,uid=100,gid=101,mode=0400", "--user", "web")
@@ -146,7 +146,7 @@ def test_a_secret_is_in_the_memory_of_its_users_host_alone(lab: HostsLab) -> Non
     lab.commands.until(lambda: not canary.files_with(password, canary.MEMORY), "the file gone with its task")
 
 
-def test_a_cut_host_has_no_link_until_it_is_healed(lab: HostsLab) -> None:
+def test_a_partitioned_host_has_no_connectivity_until_it_is_healed(lab: HostsLab) -> None:
     victim = lab.follower()
 
     lab.commands.lab("cut", victim)
@@ -158,7 +158,7 @@ def test_a_cut_host_has_no_link_until_it_is_healed(lab: HostsLab) -> None:
     lab.until_ready(victim)
 
 
-def test_a_paused_host_stands_still_with_its_containers(lab: HostsLab) -> None:
+def test_pausing_a_host_freezes_its_containers(lab: HostsLab) -> None:
     victim = lab.follower()
 
     lab.commands.lab("pause", victim)
@@ -199,7 +199,7 @@ def test_a_job_does_all_of_its_work_once_through_the_death_of_its_leader(
     lab.until_ready(leader)
 
 
-def test_a_killed_host_is_replaced_and_boots_again_with_what_it_had(lab: HostsLab) -> None:
+def test_a_killed_host_has_its_tasks_replaced_and_boots_again_with_its_data(lab: HostsLab) -> None:
     victim = lab.follower()
     had = lab.running(victim)
 
@@ -250,7 +250,7 @@ def test_the_lab_starts_with_its_data_after_a_stop_and_after_a_reboot(lab: Hosts
 
 
 @pytest.mark.timeout(600)
-def test_the_suggested_service_answers_and_does_so_as_soon_as_the_lab_has_started(lab: HostsLab) -> None:
+def test_the_suggested_example_service_answers_and_does_so_right_after_a_lab_start(lab: HostsLab) -> None:
     commands = lab.commands
     load, create = example.suggestions_without_registry(commands.directory)
     image_load = [*cluster.program(), "lab", "image", "load", "--dir", str(commands.directory)]
@@ -266,7 +266,7 @@ def test_the_suggested_service_answers_and_does_so_as_soon_as_the_lab_has_starte
             assert connection.getresponse().read().startswith(b"web version 1")
 
 
-def test_down_without_the_files_leaves_nothing(lab: HostsLab) -> None:
+def test_lab_down_leaves_nothing_even_if_the_labs_files_are_missing(lab: HostsLab) -> None:
     directory = lab.commands.directory
     pids = frozenset[int]().union(*(lab.here.pids(name) for name in NODES))
     its = {process for process in procfs.living_processes() if process.pid in pids}
@@ -284,7 +284,9 @@ def test_down_without_the_files_leaves_nothing(lab: HostsLab) -> None:
     assert not directory.exists()
 
 
-def test_down_clears_what_a_killed_up_left(tmp_path_factory: pytest.TempPathFactory, lab: HostsLab) -> None:
+def test_lab_down_cleans_up_after_a_killed_lab_up(
+    tmp_path_factory: pytest.TempPathFactory, lab: HostsLab
+) -> None:
     directory = lab.commands.directory
     options = ("--hosts", *debians.lab_options(), "--managers", "2", "--dir", str(directory))
     up = subprocess.Popen(

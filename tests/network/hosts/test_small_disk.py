@@ -139,7 +139,7 @@ def host(tmp_path):
     shutil.rmtree(tmp_path)
 
 
-def test_small_disk_lives_through_updates_and_the_rollback_needs_no_registry(host):
+def test_a_small_disk_does_not_fill_during_updates_and_a_rollback_needs_no_registry(host):
     lab = host.lab
 
     def update(*words):

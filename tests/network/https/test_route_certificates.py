@@ -77,7 +77,7 @@ def test_one_certificate_is_ordered_for_all_nodes_once_dns_points_at_them(site, 
     assert pebble.orders == [SHOP]
 
 
-def test_renewal_closes_no_connection(site, pebble):
+def test_certificate_renewal_closes_no_connection(site, pebble):
     root = pebble.root.read_text()
     before = served(site, SHOP, root)
     connections = [connect(address, SHOP, root) for address in site.addresses.values()]
@@ -110,7 +110,7 @@ def test_uploaded_and_swarm_signed_certificates_override_the_acme_one(site, pebb
     assert pebble.orders == [SHOP] * 2
 
 
-def test_next_leader_completes_the_order_of_one_that_has_died(site, pebble):
+def test_a_new_leader_completes_the_certificate_order_of_a_dead_leader(site, pebble):
     leader = site.commands.leader()
     others = [node for node in site.addresses if node != leader]
     ordered, is_dead = threading.Event(), threading.Event()

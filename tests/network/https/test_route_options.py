@@ -250,7 +250,7 @@ def test_tasks_may_speak_https_or_grpc(site, node):
         assert echo(iter([b"a"]), timeout=30).code() in refusals
 
 
-def test_only_allowed_addresses_pass_and_an_untrusted_proxy_cannot_vouch_for_one(site, proxy):
+def test_only_allowed_addresses_pass_and_an_untrusted_proxy_cannot_spoof_one(site, proxy):
     assert from_manager(site, "office.test").status == 200
     forged = ("-H", f"X-Forwarded-For: {FRIEND}", "-H", f"X-Real-Ip: {FRIEND}")
     assert [at(site, node, "office.test", *forged).status for node in NODES] == [403, 403]
@@ -342,7 +342,7 @@ def test_without_its_login_service_a_route_serves_nobody(site):
     assert "login service login does not exist" in site.swarmlet("route", "ls", errors=True)
 
 
-def test_guards_hold_after_a_daemon_has_restarted_without_a_leader(site):
+def test_access_rules_still_apply_after_a_daemon_restarts_without_a_leader(site):
     (file,) = Path("/dev/shm").glob(f"swarmlet-*/{site.routers()['worker1']}*/router/routes.yml")
     asyncio.run(site.lab.stop_daemon("worker1"))
     before = file.read_bytes()
@@ -357,7 +357,7 @@ def test_guards_hold_after_a_daemon_has_restarted_without_a_leader(site):
     site.until(lambda: site.commands.replicas(ROUTER_NAME) == "2/2", "both routers run")
 
 
-def test_a_node_of_the_previous_release_passes_no_request_around_a_guard(site, directory):
+def test_a_node_of_the_previous_release_lets_no_request_bypass_access_rules(site, directory):
     source, installed = directory / "source", directory / "installed"
     sources.extract("927326a", source)
     pip = [sys.executable, "-m", "pip", "install", "--no-index", "--no-deps", "--no-build-isolation"]

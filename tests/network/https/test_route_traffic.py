@@ -50,7 +50,7 @@ def metrics(site, name):
     return {tuple(sorted(each.labels.values())): each.value for each in samples if each.name == name}
 
 
-def test_requests_errors_and_response_times_are_metrics_of_each_route(site):
+def test_each_route_has_request_error_and_response_time_metrics(site):
     site.create("idle", "--detach", "--replicas=0", "--route", f"{SHOP}/@idle:8000")
     site.until_served(f"https://{SHOP}/@idle", 503)
 
@@ -173,7 +173,7 @@ def deploy(site, file, services):
     )
 
 
-async def test_routes_are_swapped_moved_and_renamed_without_losing_a_request(site, tmp_path):
+async def test_routes_are_swapped_or_moved_or_renamed_without_losing_a_request(site, tmp_path):
     def change():
         for services in (
             {"a": ["two.test"], "b": ["one.test"]},

@@ -101,7 +101,7 @@ def test_an_update_of_the_only_replica_warns_unless_it_starts_first(site):
 
 
 @pytest.mark.skipif(not chromium.PROGRAM, reason="needs Chromium: apt-get install chromium")
-async def test_the_dashboard_names_a_wrong_port(site):
+async def test_the_dashboard_reports_a_route_with_a_wrong_port(site):
     address = f"{site.addresses['manager1']}:8377"
     await asyncio.to_thread(restart_daemon, site.commands, "manager1", "--dashboard-addr", address)
     await asyncio.to_thread(site.commands.recover_nodes)

@@ -65,7 +65,7 @@ def test_servers_see_the_clients_address_and_not_what_it_claims(site, address_of
     assert (seen["Host"], seen["X-Forwarded-Proto"]) == (SHOP, "https")
 
 
-def test_one_kept_connection_reaches_all_tasks(site):
+def test_requests_on_one_keep_alive_connection_reach_all_tasks(site):
     with closing(site.connect()) as connection:
         tasks = set()
         for _ in range(4):
@@ -164,7 +164,7 @@ async def test_no_request_is_lost_in_an_update_a_scaling_and_a_drain(site):
     assert site.routers() == before
 
 
-def test_a_task_stops_only_after_its_requests(site):
+def test_a_task_stops_only_after_its_open_requests_have_finished(site):
     with ThreadPoolExecutor() as pool:
         slow = pool.submit(site.service_at, f"https://{SHOP}/slow")
         site.until(
@@ -237,7 +237,7 @@ def test_the_router_comes_back_after_a_reboot_of_its_drained_node(site):
 
 
 @pytest.mark.slow
-def test_a_port_that_a_program_of_the_host_has_is_reported(site):
+def test_a_router_port_in_use_by_a_host_program_is_reported(site):
     site.swarmlet("swarm", "update", "--router-constraint-add", "node.role == manager")
     routers = ("docker", "ps", "-q", "--filter", f"name={ROUTER_NAME}")
     site.until(lambda: not site.on("worker1", *routers), "the router has left worker1")

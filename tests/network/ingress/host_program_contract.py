@@ -100,7 +100,7 @@ def who_answers(built: Mesh) -> list[str]:
     return [*outside, local.send_request("127.0.0.1", LOOPBACK)[0]]
 
 
-def test_programs_keep_their_clients_unless_the_node_has_served_their_ports_before(backend, monkeypatch):
+def test_host_programs_keep_their_clients_unless_the_node_published_their_ports_earlier(backend, monkeypatch):
     async def choose_backend(_: str) -> tuple[PortBackend, str]:
         return backend, ""
 

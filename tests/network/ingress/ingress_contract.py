@@ -50,7 +50,9 @@ def container(built: Mesh) -> Client:
     return built.add_container("blue", "one")
 
 
-async def test_a_port_is_reached_on_every_node_and_the_server_sees_that_node(built: Mesh) -> None:
+async def test_a_port_is_reachable_on_every_node_and_the_server_sees_the_entry_nodes_address(
+    built: Mesh,
+) -> None:
     await built.publish(built.port(PORT, "red"))
 
     for name in NODES:
@@ -58,7 +60,7 @@ async def test_a_port_is_reached_on_every_node_and_the_server_sees_that_node(bui
         assert response == ("red", str(built.nodes[name].address.ip))
 
 
-async def test_the_server_sees_the_client_itself_where_the_port_asks_for_it(built: Mesh) -> None:
+async def test_the_server_sees_the_client_address_if_the_port_preserves_the_source(built: Mesh) -> None:
     await built.publish(
         built.port(PORT, "red", preserves_source=True),
         built.port(PORT, "red", protocol=pb.PORT_PROTOCOL_UDP, preserves_source=True),
@@ -177,7 +179,7 @@ async def test_without_a_task_callers_are_refused_at_once(built: Mesh) -> None:
             again(asking)
 
 
-async def test_a_flow_of_datagrams_that_was_refused_reaches_the_first_task(built: Mesh) -> None:
+async def test_a_refused_udp_flow_reaches_the_first_task_once_it_starts(built: Mesh) -> None:
     await built.publish(built.port(PORT, protocol=pb.PORT_PROTOCOL_UDP))
     with built.client.connect(built.address_of("one"), PORT, UDP) as flow:
         with pytest.raises(ConnectionRefusedError):
@@ -280,7 +282,7 @@ async def test_an_abandoned_connection_is_reset_even_if_its_task_has_returned(
             again(held)
 
 
-async def test_a_port_on_one_address_is_published_there_alone(built: Mesh, container: Client) -> None:
+async def test_a_port_bound_to_one_address_is_published_only_there(built: Mesh, container: Client) -> None:
     await built.publish(
         built.port(PORT, "red", host_address=built.address_of("one")),
         built.port(PORT + 1, "red", host_address="127.0.0.1"),
@@ -411,7 +413,9 @@ async def test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames(
         assert 1400 <= asking.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= 1460
 
 
-async def test_a_node_reaches_its_ports_though_it_rejects_link_local_addresses(own_mesh: Mesh) -> None:
+async def test_a_node_reaches_its_ports_although_its_firewall_rejects_link_local_addresses(
+    own_mesh: Mesh,
+) -> None:
     built = own_mesh
     host = built.nodes["one"].host
     # As the images of Oracle Cloud do.

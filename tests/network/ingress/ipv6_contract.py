@@ -134,7 +134,7 @@ def daemon(backend: PortBackend) -> Iterator[Daemon]:
 
 
 @both_protocols
-def test_clients_outside_and_on_the_host_reach_every_task_which_sees_the_node(daemon, protocol):
+def test_external_and_local_clients_reach_every_task_which_sees_the_nodes_address(daemon, protocol):
     daemon.publish("red", "green")
     node = str(daemon.node.address.ip)
 
@@ -144,7 +144,7 @@ def test_clients_outside_and_on_the_host_reach_every_task_which_sees_the_node(da
 
 
 @both_protocols
-def test_a_server_on_ipv6_sees_the_client_and_one_on_ipv4_the_node(daemon, protocol):
+def test_an_ipv6_server_sees_the_client_address_and_an_ipv4_server_the_node_address(daemon, protocol):
     daemon.publish("red", "green", source=pb.PORT_SOURCE_PRESERVE)
     client, node = daemon.built.client.host.address6, str(daemon.node.address.ip)
 
@@ -165,7 +165,7 @@ def test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones(daemon, s
         assert (again(held)[0], again(flow)[0]) == ("red", "green")
 
 
-def test_connections_survive_a_change_of_the_port_that_has_their_targets_number(daemon):
+def test_connections_survive_changes_to_a_published_port_numbered_like_their_target_port(daemon):
     daemon.publish("red")
     inside = f"nsenter --net={daemon.built.names('one').namespace} "
     network = IngressNetwork(NETWORK_ID, daemon.node.address)
@@ -180,7 +180,7 @@ def test_connections_survive_a_change_of_the_port_that_has_their_targets_number(
 
 
 @pytest.mark.parametrize("family", [socket.AF_INET6, socket.AF_INET])
-def test_a_port_in_host_mode_follows_the_swarms_setting(daemon, family):
+def test_a_host_mode_port_follows_the_swarms_ipv6_setting(daemon, family):
     container = daemon.built.add_container(f"plain{family.value}", "one").host
     shell(container, "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
     ports, client = TaskPorts("0.0.0.0", daemon.node.host.address), daemon.built.client

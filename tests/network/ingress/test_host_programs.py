@@ -11,10 +11,13 @@ from swarmlet.network.ingress.backend import PortBackend
 from swarmlet.network.ingress.nftables import NFTABLES
 from tests.network.ingress.host_program_contract import (
     pytestmark,
-    test_programs_keep_their_clients_unless_the_node_has_served_their_ports_before,
+    test_host_programs_keep_their_clients_unless_the_node_published_their_ports_earlier,
 )
 
-__all__ = ["pytestmark", "test_programs_keep_their_clients_unless_the_node_has_served_their_ports_before"]
+__all__ = [
+    "pytestmark",
+    "test_host_programs_keep_their_clients_unless_the_node_published_their_ports_earlier",
+]
 
 
 @pytest.fixture(scope="module")

@@ -35,7 +35,7 @@ def is_silent(client: Client, address: str, port: int, kind: socket.SocketKind) 
     ("make", "damage"),
     [(NftablesFilter, f"nft flush table ip {TABLE}"), (IptablesFilter, "iptables -t mangle -F")],
 )
-def test_a_task_only_answers_and_only_at_its_target_ports(make, damage):
+def test_on_the_ingress_network_a_task_can_only_reply_and_only_from_its_target_ports(make, damage):
     with segment("task", "node") as made:
         task, node = made.hosts["task"], Client(made.hosts["node"])
         own, ports = IPv4Interface(f"{task.address}/24"), [TargetPort("tcp", 80), TargetPort("udp", 81)]

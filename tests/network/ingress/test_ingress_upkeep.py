@@ -160,7 +160,7 @@ async def test_a_new_daemon_moves_udp_flows_off_a_task_that_is_gone(built: Mesh)
         assert again(flow)[0] == "green"
 
 
-async def test_without_the_ingress_network_callers_are_refused_and_with_another_they_are_served(
+async def test_callers_are_refused_without_an_ingress_network_and_served_once_it_is_replaced(
     built: Mesh,
 ) -> None:
     node = built.nodes["one"]
@@ -177,7 +177,7 @@ async def test_without_the_ingress_network_callers_are_refused_and_with_another_
     assert built.client.send_request(node.host.address, PORT) == ("red", str(node.address.ip))
 
 
-async def test_another_address_on_the_same_network_gets_another_interface(built: Mesh) -> None:
+async def test_a_new_address_on_the_ingress_network_gets_a_new_interface(built: Mesh) -> None:
     """An overlay forwards only the MAC address that an interface was made for."""
     node, port = built.nodes["one"], built.port(PORT, "red")
     await built.publish(port)
@@ -238,7 +238,7 @@ async def test_removal_leaves_nothing_in_the_kernel() -> None:
             ingress.close()
 
 
-async def test_forwarding_stays_where_somebody_else_needs_it_by_now() -> None:
+async def test_ip_forwarding_stays_enabled_if_another_program_now_needs_it() -> None:
     with segment("one") as made:
         host = made.hosts["one"]
         host.run(lambda: FORWARDING.write_text("0"))
@@ -253,7 +253,7 @@ async def test_forwarding_stays_where_somebody_else_needs_it_by_now() -> None:
         assert host.run(FORWARDING.read_text).strip() == "1"
 
 
-async def test_thousands_of_ports_are_elements_and_not_rules(built: Mesh) -> None:
+async def test_thousands_of_ports_are_stored_as_set_elements_instead_of_rules(built: Mesh) -> None:
     ports = [built.port(number, "red", "green") for number in range(20_000, 23_000)]
     await built.publish(*ports)
     node = built.nodes["one"]

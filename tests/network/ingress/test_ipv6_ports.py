@@ -29,11 +29,11 @@ from tests.network.ingress.ipv6_contract import (
     daemon,
     pytestmark,
     shell,
-    test_a_port_in_host_mode_follows_the_swarms_setting,
-    test_a_server_on_ipv6_sees_the_client_and_one_on_ipv4_the_node,
+    test_a_host_mode_port_follows_the_swarms_ipv6_setting,
     test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones,
-    test_clients_outside_and_on_the_host_reach_every_task_which_sees_the_node,
-    test_connections_survive_a_change_of_the_port_that_has_their_targets_number,
+    test_an_ipv6_server_sees_the_client_address_and_an_ipv4_server_the_node_address,
+    test_connections_survive_changes_to_a_published_port_numbered_like_their_target_port,
+    test_external_and_local_clients_reach_every_task_which_sees_the_nodes_address,
 )
 from tests.network.mesh import TARGET
 from tests.network.namespace_hosts import (
@@ -47,11 +47,11 @@ from tests.network.namespace_hosts import (
 __all__ = [
     "daemon",
     "pytestmark",
-    "test_a_port_in_host_mode_follows_the_swarms_setting",
-    "test_a_server_on_ipv6_sees_the_client_and_one_on_ipv4_the_node",
+    "test_a_host_mode_port_follows_the_swarms_ipv6_setting",
     "test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones",
-    "test_clients_outside_and_on_the_host_reach_every_task_which_sees_the_node",
-    "test_connections_survive_a_change_of_the_port_that_has_their_targets_number",
+    "test_an_ipv6_server_sees_the_client_address_and_an_ipv4_server_the_node_address",
+    "test_connections_survive_changes_to_a_published_port_numbered_like_their_target_port",
+    "test_external_and_local_clients_reach_every_task_which_sees_the_nodes_address",
 ]
 
 
@@ -60,7 +60,7 @@ def backend() -> PortBackend:
     return NFTABLES
 
 
-def test_the_probe_says_why_a_server_does_not_see_its_clients(daemon):
+def test_the_probe_reports_why_a_server_does_not_see_client_addresses(daemon):
     daemon.publish("red", source=pb.PORT_SOURCE_PRESERVE)
     assert daemon.probe() == pb.PortProbe(answered=True)
 
@@ -117,7 +117,7 @@ async def test_without_a_namespace_clients_are_refused_or_see_the_node(tmp_path)
         ("fd00:99::77", True, set()),
     ],
 )
-def test_a_port_is_published_where_it_is_asked_for_and_nowhere_else(daemon, host_ip, is_on, reached):
+def test_a_port_is_published_only_on_the_requested_addresses(daemon, host_ip, is_on, reached):
     daemon.publish("red", host_ip=host_ip, is_on=is_on)
     client, host = daemon.built.client, daemon.node.host
     ways = {
@@ -188,7 +188,7 @@ def test_a_port_that_another_program_has_on_ipv6_is_reported(daemon):
     daemon.publish("red", is_on=False)
 
 
-def test_the_host_stays_as_it_is_and_works_with_ipv6_disabled(daemon):
+def test_ipv6_publishing_changes_no_host_setting_and_tolerates_disabled_ipv6(daemon):
     settings = "cd /proc/sys/net/ipv6/conf; cat all/forwarding eth0/forwarding eth0/accept_ra"
     daemon.publish("red", source=pb.PORT_SOURCE_PRESERVE)
     assert shell(daemon.node.host, settings).split() == ["0", "0", "1"]
@@ -205,7 +205,7 @@ def test_the_host_stays_as_it_is_and_works_with_ipv6_disabled(daemon):
         ip_batch(daemon.node.host.namespace.path.name, [f"addr add {daemon.address}/64 dev eth0 nodad"])
 
 
-def test_a_task_with_ipv6_opens_no_other_port_and_gets_no_way_out(daemon):
+def test_a_task_with_ipv6_exposes_no_other_port_and_gets_no_outbound_route(daemon):
     daemon.publish("red", source=pb.PORT_SOURCE_PRESERVE)
     red = daemon.built.tasks["red"]
     daemon.built.segment.serve(red.host, UNPUBLISHED, TCP, socket.AF_INET6)

@@ -75,7 +75,7 @@ def test_a_new_swarm_publishes_on_ipv6_and_servers_see_their_clients(lab):
     assert "no problem found" in lab.swarmlet("network", "diagnose")
 
 
-def test_a_server_that_listens_on_ipv4_only_is_reached_and_its_user_is_told(lab):
+def test_a_server_that_listens_only_on_ipv4_is_reachable_and_the_user_is_notified(lab):
     port, server = "published=8090,target=80,source=preserve", WHO.replace("-p 80", "-p 0.0.0.0:80")
     lab.swarmlet("service", "create", "--name", "four", "-p", port, IMAGE, "sh", "-c", server)
 
@@ -83,7 +83,7 @@ def test_a_server_that_listens_on_ipv4_only_is_reached_and_its_user_is_told(lab)
     assert "sees a node's address: it listens on IPv4 only" in lab.swarmlet("network", "diagnose", "four")
 
 
-def test_the_setting_applies_at_once_and_replaces_no_task(lab):
+def test_the_ipv6_setting_applies_at_once_and_replaces_no_task(lab):
     tasks = lab.task_ids("who")
     places = [(address, port) for address in addresses(lab) for port in (PLAIN, PRESERVED, ON_HOSTS)]
 

@@ -20,7 +20,7 @@ pytestmark = [
 ]
 
 
-async def test_a_container_has_no_rules_until_it_makes_an_interface() -> None:
+async def test_a_container_gets_no_forwarding_rules_until_it_creates_an_interface() -> None:
     with segment("caller", "one") as made:
         bench = Bench(made, lambda: WithForwarded(Mock(sync=lambda *_, **__: 0)))
         bench.serve("one")

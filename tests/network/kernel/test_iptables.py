@@ -92,7 +92,7 @@ def test_a_new_daemon_removes_leftover_rules_before_its_first_write(
     assert "OURS" not in saved(caller)
 
 
-def test_rules_of_others_stay(caller: Host) -> None:
+def test_rules_of_other_programs_are_kept(caller: Host) -> None:
     theirs = ["iptables", "-t", "nat", "-A", "OUTPUT", "-d", "192.0.2.1", "-j", "ACCEPT"]
     caller.run(lambda: subprocess.run(theirs, check=True))
     iptables = Iptables("OURS")
@@ -171,7 +171,7 @@ def test_a_table_has_chains_for_other_hooks_too(caller: Host) -> None:
         ("-I OUTPUT -j LATE", "OURS LATE"),
     ],
 )
-def test_a_jump_keeps_its_place_among_those_of_a_program_that_starts_later(
+def test_a_jump_rule_keeps_its_position_among_rules_of_a_program_that_starts_later(
     change: str, expected: str
 ) -> None:
     iptables, tables = Iptables("OURS", behind="USER", ahead_of=["LATE"]), {"nat": Rules("", [])}

@@ -90,7 +90,9 @@ async def resolve(sock: socket.socket) -> str:
     return str(response.rr[0].rdata) if response.rr else RCODE[response.header.rcode]
 
 
-async def test_a_kept_socket_gets_the_clusters_names_while_its_container_is_connected(container) -> None:
+async def test_a_kept_resolver_socket_resolves_cluster_names_while_its_container_is_connected(
+    container,
+) -> None:
     sandbox = guest(container)
     with resolver_socket(container) as sock:
         responses = [await resolve(sock)]

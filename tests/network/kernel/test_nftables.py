@@ -33,7 +33,7 @@ pytestmark = [
 ]
 
 
-def test_to_choose_a_balancer_leaves_nothing_in_the_kernel() -> None:
+def test_choosing_a_balancer_leaves_nothing_in_the_kernel() -> None:
     with segment("caller") as made:
         caller = made.hosts["caller"]
 
@@ -77,7 +77,7 @@ def test_rules_are_written_and_read_by_a_daemon_with_thousands_of_open_files() -
     assert Nft().listed("list table ip busy") is None
 
 
-def test_a_port_whose_connection_nobody_answered_leads_to_a_server_when_it_is_used_again() -> None:
+def test_a_source_port_reused_after_an_unanswered_connection_reaches_a_server() -> None:
     with segment("caller", "one") as made:
         bench = Bench(made, NftablesBalancer)
         dead = VirtualService(ip_address(VIP), bench.address("caller"), (ip_address("10.99.0.77"),))
@@ -220,7 +220,7 @@ class TestNftables(BalancerConformance):
 
         assert set(bench.who(6)) == {"one", "two", "three"}
 
-    def test_rules_are_only_listed_when_somebody_else_had_a_transaction(
+    def test_rules_are_listed_only_after_another_programs_transaction(
         self, bench: Bench, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         listings: list[str] = []

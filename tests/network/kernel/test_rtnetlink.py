@@ -43,7 +43,9 @@ def eth0(kernel: RouteSocket) -> Link:
     return links.list_links(kernel)["eth0"]
 
 
-def test_a_refusal_stops_no_other_change_and_says_which_it_is(kernel: RouteSocket, eth0: Link) -> None:
+def test_a_refused_change_is_identified_and_does_not_stop_the_other_changes(
+    kernel: RouteSocket, eth0: Link
+) -> None:
     addresses = [bytes([10, 1, number // 200, number % 200 + 1]) for number in range(1000)]
     # First and last of a message, some in between, and the very last of all.
     bad = {0, 63, 64, 500, 501, 999}
@@ -110,6 +112,6 @@ def test_messages_and_sockets_are_freed_without_the_garbage_collector(host: Host
     assert left == set()
 
 
-def test_a_link_that_is_not_there_is_none(kernel: RouteSocket) -> None:
+def test_looking_up_a_missing_link_returns_none(kernel: RouteSocket) -> None:
     assert links.find_link(kernel, name="nobody") is None
     assert links.find_link(kernel, index=NOWHERE) is None

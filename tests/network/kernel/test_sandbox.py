@@ -79,7 +79,7 @@ def within(path: Path, work: Callable[[], T]) -> T:
         namespace.close()
 
 
-async def test_a_client_that_asks_from_the_same_port_again_is_answered_by_the_next_daemon(
+async def test_a_dns_query_from_a_reused_source_port_is_answered_by_the_restarted_daemon(
     container: Path,
 ) -> None:
     """Its query belongs to a flow that conntrack has bound to the last one's socket."""
@@ -102,9 +102,7 @@ async def test_a_client_that_asks_from_the_same_port_again_is_answered_by_the_ne
             await sandbox.close()
 
 
-async def test_rules_for_names_are_listed_only_after_a_change_and_then_repaired(
-    container, monkeypatch
-) -> None:
+async def test_dns_rules_are_listed_only_after_a_change_and_then_repaired(container, monkeypatch) -> None:
     sandbox = a_sandbox(container)
     await sandbox.open()
     try:
@@ -135,7 +133,7 @@ async def test_a_container_that_leaves_the_cluster_keeps_none_of_its_rules(conta
     assert "swarmlet" not in tables()
 
 
-async def test_routers_are_ignored_on_cluster_networks_with_ipv6_alone(container: Path) -> None:
+async def test_router_advertisements_are_ignored_only_on_ipv6_cluster_networks(container: Path) -> None:
     ip("-n", NAME, "link", "set", "eth0", "address", mac_of(IPv4Address("10.99.0.1")))
     ip("-n", NAME, "link", "add", "eth1", "type", "bridge")
     sandbox = a_sandbox(container)
@@ -184,7 +182,7 @@ class Uncounted(NftablesBalancer):
         raise BalancerFailed("no counters")
 
 
-async def test_a_container_whose_calls_cannot_be_counted_is_served_all_the_same(container: Path) -> None:
+async def test_a_container_is_still_served_if_its_traffic_cannot_be_counted(container: Path) -> None:
     sandbox = a_sandbox(container, Uncounted)
     await sandbox.open()
     try:
@@ -196,7 +194,7 @@ async def test_a_container_whose_calls_cannot_be_counted_is_served_all_the_same(
         await sandbox.close()
 
 
-async def test_a_closed_sandbox_holds_nothing_of_the_namespace(container: Path) -> None:
+async def test_a_closed_sandbox_holds_no_reference_to_the_namespace(container: Path) -> None:
     sandbox = a_sandbox(container)
     await sandbox.open()
     await sandbox.sync(SandboxSpec, verify=False)

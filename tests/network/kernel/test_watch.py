@@ -66,7 +66,7 @@ async def test_lost_events_count_as_a_change_and_the_watch_continues(hosts, watc
             ip_batch(hosts["one"].namespace.path.name, commands)
 
 
-async def test_an_unchanged_namespace_is_still_checked_now_and_then(watch, monkeypatch) -> None:
+async def test_an_unchanged_namespace_is_still_checked_periodically(watch, monkeypatch) -> None:
     monkeypatch.setattr(module, "monotonic", lambda: 0.0)
 
     async with noticed([watch]):

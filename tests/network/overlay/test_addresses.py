@@ -134,7 +134,7 @@ def test_containers_get_addresses_beyond_their_nodes_initial_share(site):
     site.until(lambda: all(site.reaches(f"plain{n}") for n in range(12)), "the other node reaches them all")
 
 
-def test_a_container_takes_any_free_address_and_is_told_who_has_a_taken_one(site):
+def test_a_container_can_use_any_free_address_and_a_conflict_names_the_holder(site):
     subnet = site.subnet("front")
     # The last ones are in the shares of the two nodes.
     of_manager = IPv4Address(run(site, MANAGER, "first")) + 1

@@ -178,7 +178,7 @@ def through_mesh(address, path):
     return b""
 
 
-def test_overlay_service_address_and_mesh_work_with_full_size_packets_inside_the_tunnel(site):
+def test_overlay_virtual_ip_and_routing_mesh_carry_full_size_packets_inside_a_tunnel(site):
     tasks = {node: site.inside(node, "hostname").strip() for node in NODES}
     with site.engine(BEHIND_NAT) as engine:
         settings = engine.inspect_container(site.container("web", BEHIND_NAT))["NetworkSettings"]

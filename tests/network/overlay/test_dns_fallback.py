@@ -103,7 +103,7 @@ def test_the_fallback_resolves_names_from_a_daemons_exit_until_the_next_starts(
     assert container.run(lambda: resolve("web")) is None
 
 
-def test_names_are_answered_while_the_daemon_is_frozen_and_it_learns_of_that_once(
+def test_the_fallback_resolves_names_while_the_daemon_is_frozen_and_notifies_it_once(
     notes: tuple[Path, Path], container: Host
 ) -> None:
     daemon = DnsFallback(*notes)
@@ -122,7 +122,9 @@ def test_names_are_answered_while_the_daemon_is_frozen_and_it_learns_of_that_onc
     daemon._process.stdin.close()
 
 
-def test_daemons_that_crash_in_a_row_leave_one_fallback(notes: tuple[Path, Path], container: Host) -> None:
+def test_repeated_daemon_crashes_leave_only_one_fallback_resolver(
+    notes: tuple[Path, Path], container: Host
+) -> None:
     with started(notes) as first, started(notes) as second:
         end_daemon_of(first)
         end_daemon_of(second)
@@ -160,7 +162,7 @@ def assert_names_are_handed_over(notes: tuple[Path, Path], container: Host) -> N
         pass
 
 
-def test_a_daemon_that_stops_hands_names_over_without_a_gap(
+def test_a_stopping_daemon_hands_dns_over_to_the_fallback_without_an_outage(
     notes: tuple[Path, Path], container: Host
 ) -> None:
     assert_names_are_handed_over(notes, container)
@@ -181,7 +183,7 @@ def test_names_are_answered_on_a_full_disk(notes: tuple[Path, Path], container: 
 
 
 @pytest.mark.parametrize("release", [release.name for release in RELEASES])
-def test_the_waiting_fallback_of_a_release_answers_after_an_upgrade_in_place(
+def test_the_standby_fallback_of_the_old_release_answers_after_an_in_place_upgrade(
     release: str, notes: tuple[Path, Path], container: Host, tmp_path: Path
 ) -> None:
     installed = tmp_path / "installed"

@@ -29,7 +29,7 @@ A, B = Container("one", 5), Container("two", 6)
 KEYS = EncryptionKeys(1, {1: bytes(32), 2: bytes([2]) * 32})
 
 
-def test_ip_shows_the_policies_that_are_made() -> None:
+def test_ip_xfrm_lists_the_installed_policies() -> None:
     shown: list[str] = []
 
     def make_and_show() -> None:
@@ -59,7 +59,7 @@ def test_ip_shows_the_policies_that_are_made() -> None:
 
 
 @pytest.mark.skipif(has_esp(), reason="this kernel has ESP")
-async def test_a_kernel_without_esp_says_so() -> None:
+async def test_a_kernel_without_esp_support_is_reported() -> None:
     reason = await can_encrypt()
 
     assert reason.startswith(

@@ -31,7 +31,9 @@ async def scene() -> AsyncIterator[Scene]:
         yield made
 
 
-async def test_tasks_and_programs_are_always_kept_out_and_other_hosts_by_the_setting(scene: Scene) -> None:
+async def test_vxlan_from_tasks_and_programs_is_always_dropped_and_from_other_hosts_if_configured(
+    scene: Scene,
+) -> None:
     scene.ip("one", f"addr add {SECOND}/24 dev eth0")
 
     def attempts() -> dict[str, bool]:
@@ -55,7 +57,7 @@ async def test_tasks_and_programs_are_always_kept_out_and_other_hosts_by_the_set
     assert [name for name, has_arrived in attempts().items() if has_arrived] == ["another host"]
 
 
-async def test_a_node_is_admitted_when_it_joins_and_loses_a_former_address(scene: Scene) -> None:
+async def test_the_filter_admits_a_joining_node_and_drops_its_former_address(scene: Scene) -> None:
     scene.ip("stranger", f"addr add {SECOND}/24 dev eth0")
     await scene.admit()
 
@@ -91,7 +93,7 @@ async def test_a_node_may_send_from_any_of_its_addresses(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize(("link", "subnet"), [("vti0", "169.254.10"), ("docker0", "172.17.0")])
-async def test_an_address_that_other_hosts_may_have_counts_only_if_a_route_to_a_node_chooses_it(
+async def test_a_non_unique_address_is_admitted_only_if_a_route_to_a_node_uses_it(
     scene: Scene, link: str, subnet: str
 ) -> None:
     node, one, two = scene.made.nodes["one"], scene.host("one"), scene.host("two")
@@ -114,7 +116,7 @@ async def test_an_address_that_other_hosts_may_have_counts_only_if_a_route_to_a_
     assert reaches(scene.made, A, B)
 
 
-async def test_nobody_passes_for_a_node_by_the_address_that_every_engines_bridge_has(scene: Scene) -> None:
+async def test_the_default_docker_bridge_address_cannot_be_used_to_impersonate_a_node(scene: Scene) -> None:
     await scene.admit("172.18.0.1")
 
     for sender in ("near", "far", "stranger"):
@@ -122,7 +124,7 @@ async def test_nobody_passes_for_a_node_by_the_address_that_every_engines_bridge
         assert not scene.arrives(sender, source="172.18.0.1")
 
 
-async def test_a_node_may_send_through_nat(scene: Scene) -> None:
+async def test_the_filter_admits_a_node_behind_nat(scene: Scene) -> None:
     scene.translate("two", f"udp dport {VXLAN_PORT} snat to {SECOND}")
 
     await scene.admit(SECOND)
@@ -130,13 +132,13 @@ async def test_a_node_may_send_through_nat(scene: Scene) -> None:
     assert reaches(scene.made, B, A)
 
 
-async def test_a_node_may_run_in_a_container_of_another(scene: Scene) -> None:
+async def test_the_filter_admits_a_node_that_runs_in_a_container_on_another_node(scene: Scene) -> None:
     await scene.admit("172.18.0.2")
 
     assert scene.arrives("near")
 
 
-async def test_an_uplink_is_not_taken_for_a_bridge_of_the_engine(scene: Scene) -> None:
+async def test_an_uplink_is_not_mistaken_for_an_engine_bridge(scene: Scene) -> None:
     scene.ip("one", "link set eth0 down", "link set eth0 name br-lan", "link set br-lan up")
     assert reaches(scene.made, B, A)
 
@@ -205,7 +207,7 @@ async def test_a_network_that_is_created_later_is_protected(scene: Scene) -> Non
     assert not scene.arrives("stranger", is_hidden=True)
 
 
-async def test_tasks_may_use_the_port_on_their_network_and_outside_of_the_swarm(scene: Scene) -> None:
+async def test_tasks_may_use_the_vxlan_port_on_their_network_and_outside_the_swarm(scene: Scene) -> None:
     for server in (container(scene.made, A).host, scene.host("stranger")):
         scene.made.segment.serve(server, VXLAN_PORT, UDP)
 

@@ -176,7 +176,7 @@ def create_services(commands: Commands) -> None:
     commands.until(lambda: all(map(commands.tasks, services)), "all tasks run", timeout=120)
 
 
-def test_a_worker_says_which_network_is_the_ingress_network_and_which_are_attachable(
+def test_a_worker_reports_which_network_is_ingress_and_which_are_attachable(
     site: IsolationLab,
 ) -> None:
     path = cluster.Lab.load(site.commands.directory).layout.node(WORKER).docker_socket
@@ -229,11 +229,11 @@ def assert_only_tasks_with_a_way_out_get_outside_names(site: IsolationLab) -> No
     assert set(site.queries) == {"b.example.test.", "bridged.example.test."}
 
 
-def test_a_task_with_only_internal_networks_gets_no_outside_names(site: IsolationLab) -> None:
+def test_a_task_with_only_internal_networks_cannot_resolve_external_names(site: IsolationLab) -> None:
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 
 
-def test_the_mtu_option_is_that_of_the_path(site: IsolationLab) -> None:
+def test_the_mtu_option_sets_the_underlay_path_mtu(site: IsolationLab) -> None:
     shown = run_in(site.inside("confined"), "ip", "-json", "link", "show", "eth0")
 
     assert json.loads(shown)[0]["mtu"] == 1350
@@ -247,7 +247,9 @@ def test_the_mtu_option_is_that_of_the_path(site: IsolationLab) -> None:
         "-p tcp -s BRIDGE -j DROP",
     ],
 )
-def test_a_firewall_rule_that_shuts_a_port_under_docker_shuts_it(site: IsolationLab, rule: str) -> None:
+def test_a_firewall_rule_that_blocks_a_port_under_docker_blocks_it_here_too(
+    site: IsolationLab, rule: str
+) -> None:
     subnet = site.on(WORKER, "docker", "network", "inspect", "-f", SUBNET, networks.GATEWAY_BRIDGE)
     words = rule.replace("BRIDGE", subnet).split()
     here, worker = Path("/proc/self/ns/net"), site.host_address(WORKER)
@@ -261,7 +263,7 @@ def test_a_firewall_rule_that_shuts_a_port_under_docker_shuts_it(site: Isolation
     assert connects(here, worker, PUBLISHED)
 
 
-def test_the_dns_fallback_gives_no_outside_names_either(site: IsolationLab) -> None:
+def test_the_dns_fallback_resolves_no_external_names_on_internal_networks(site: IsolationLab) -> None:
     site.commands.kill_daemon(WORKER)
 
     assert_only_tasks_with_a_way_out_get_outside_names(site)
@@ -297,7 +299,7 @@ def test_tasks_that_an_earlier_version_started_are_isolated_too(site: IsolationL
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 
 
-def test_a_port_that_is_published_no_more_is_shut_in_the_task_that_keeps_running(site: IsolationLab) -> None:
+def test_an_unpublished_port_is_blocked_in_a_task_that_keeps_running(site: IsolationLab) -> None:
     b = site.address("b")
 
     site.commands.swarmlet("service", "update", "-d", "--publish-rm", str(TARGET), "b")

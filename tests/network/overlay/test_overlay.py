@@ -168,7 +168,7 @@ async def test_a_peer_that_moves_to_another_host_is_reached_there() -> None:
         assert reaches(made, A, moved)
 
 
-async def test_a_host_with_another_address_is_reached_there(pair: Cluster) -> None:
+async def test_a_host_whose_address_changes_is_reached_at_the_new_address(pair: Cluster) -> None:
     host = pair.segment.hosts["two"].namespace.path.name
     ip("-n", host, "addr", "add", "10.99.0.77/24", "dev", "eth0")
     ip("-n", host, "addr", "del", "10.99.0.2/24", "dev", "eth0")
@@ -200,7 +200,7 @@ async def test_networks_that_are_no_longer_desired_are_removed_completely(pair: 
     assert "eth0" not in list_links(one.containers[A.address])
 
 
-async def test_a_network_with_another_vni_is_made_anew(bare: Cluster) -> None:
+async def test_a_network_whose_vni_changes_is_recreated(bare: Cluster) -> None:
     old = Path("/run/netns") / bare.nodes["one"].namespace
     await bare.sync("one")
     for name in bare.nodes:
@@ -255,7 +255,9 @@ async def test_a_sync_leaves_foreign_devices_alone(pair: Cluster) -> None:
     assert "mine" in {name for name, *_ in one.tables()["links"]}
 
 
-async def test_a_change_touches_what_changed_and_leaves_the_rest_to_the_full_sync(bare: Cluster) -> None:
+async def test_a_partial_sync_writes_only_the_changes_and_leaves_the_rest_to_the_full_sync(
+    bare: Cluster,
+) -> None:
     await bare.start()
     one = bare.nodes["one"]
     one.run("ip", "neigh", "del", B.address, "dev", "vxlan0")
@@ -292,7 +294,7 @@ async def test_an_interface_that_was_removed_is_reported_until_it_is_detached(pa
     assert (await pair.sync("one", attachments=frozenset())).lost == frozenset()
 
 
-async def test_a_container_whose_interface_was_removed_is_plugged_in_again(pair: Cluster) -> None:
+async def test_a_container_whose_interface_was_removed_is_reattached(pair: Cluster) -> None:
     one = pair.nodes["one"]
     place = one.containers[A.address].namespace.path
     ip("-n", place.name, "link", "del", "eth0")
@@ -309,7 +311,7 @@ async def test_a_container_whose_interface_was_removed_is_plugged_in_again(pair:
     assert await plug_in_again(one.overlays.attach, frozenset(), joined, host=host) == 0
 
 
-async def test_a_container_that_is_gone_is_not_plugged_in_again(pair: Cluster) -> None:
+async def test_a_container_that_is_gone_is_not_reattached(pair: Cluster) -> None:
     one = pair.nodes["one"]
     lost = {(NETWORK, A.mac)}
     for sandbox in ("", "/run/netns/that-was"):
@@ -333,7 +335,7 @@ async def test_attaching_again_returns_the_unused_interface_or_a_new_one(pair: C
     assert reaches(pair, A, waiting)
 
 
-async def test_detaching_twice_or_from_nowhere_is_no_error(pair: Cluster) -> None:
+async def test_detaching_twice_or_without_an_attachment_is_no_error(pair: Cluster) -> None:
     one = pair.nodes["one"]
 
     for _ in range(2):
@@ -344,12 +346,12 @@ async def test_detaching_twice_or_from_nowhere_is_no_error(pair: Cluster) -> Non
     assert await pair.sync("one", attachments=frozenset()) == Repairs()
 
 
-async def test_attaching_to_a_network_that_is_not_here_says_so(bare: Cluster) -> None:
+async def test_attaching_to_a_network_missing_on_the_node_raises_a_clear_error(bare: Cluster) -> None:
     with pytest.raises(NotFound, match="network net1 is not on this node"):
         await bare.nodes["one"].overlays.attach(NETWORK, A.mac)
 
 
-async def test_a_sync_that_the_kernel_stops_half_way_is_completed_by_the_next(
+async def test_a_sync_that_the_kernel_fails_half_way_is_completed_by_the_next_sync(
     bare: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = bare.nodes["one"]
@@ -418,13 +420,13 @@ async def test_two_addresses_of_one_container_are_two_peers_of_one_mac() -> None
         assert reaches(made, A, B, second)
 
 
-async def test_overlays_are_possible_here() -> None:
+async def test_the_overlay_support_check_passes_on_this_machine() -> None:
     assert await can_overlay() == ""
 
 
 @pytest.mark.skipif(shutil.which("setpriv") is None, reason="setpriv is not installed")
 @pytest.mark.parametrize("missing", ["net_admin", "sys_admin"])
-async def test_without_root_it_is_said_what_is_missing(missing: str) -> None:
+async def test_without_root_the_overlay_support_check_reports_what_is_missing(missing: str) -> None:
     script = (
         "import asyncio\n"
         "from swarmlet.network.overlay.overlays import Overlays, can_overlay\n"

@@ -154,7 +154,7 @@ async def test_a_deleted_namespace_mount_is_restored_without_stopping_traffic(
     assert reaches(pair, A, B)
 
 
-async def test_any_damage_is_repaired_to_exactly_what_was(pair: Cluster) -> None:
+async def test_repair_restores_the_exact_original_state_after_any_damage(pair: Cluster) -> None:
     one = pair.nodes["one"]
     port = await port_of(pair)
     desired = one.tables()
@@ -184,7 +184,7 @@ async def test_containers_keep_their_interfaces_when_the_data_path_changes(bare:
     assert await one.overlays.mtu(bare.spec("one")) == 1370
 
 
-async def test_networks_that_have_the_id_of_another_fail_and_leave_it_alone(pair: Cluster) -> None:
+async def test_a_network_with_a_duplicate_vni_fails_and_leaves_the_existing_one_intact(pair: Cluster) -> None:
     specs = [pair.spec("one"), *(pair.spec("one", network_id=name) for name in ("second", "third"))]
     overlays = pair.nodes["one"].overlays
 

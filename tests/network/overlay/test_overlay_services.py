@@ -64,7 +64,7 @@ def create(commands: Commands, name: str, *options: str, command: str, replicas:
     commands.create(name, "--network", "front", *options, IMAGE, "sh", "-c", command, replicas=replicas)
 
 
-def test_nodes_say_how_services_are_balanced(lab: Overlay) -> None:
+def test_nodes_report_their_load_balancer(lab: Overlay) -> None:
     output = lab.swarmlet("node", "inspect", "--pretty", "worker1")
 
     assert "Balancer:" in output
@@ -72,7 +72,7 @@ def test_nodes_say_how_services_are_balanced(lab: Overlay) -> None:
     assert ("No encryption:" in output) != has_esp()
 
 
-def test_what_a_container_forwards_reaches_a_service_address(lab: Overlay) -> None:
+def test_packets_forwarded_by_a_container_reach_a_virtual_ip(lab: Overlay) -> None:
     busybox = host_files.program("busybox")
     answered = lab.on("worker1", "sh", "-ec", BEHIND_A_TUNNEL, lab.virtual_ip(), busybox).split()
 
@@ -94,7 +94,7 @@ def test_a_task_on_an_encrypted_network_waits_where_no_kernel_can_encrypt(lab: O
     lab.swarmlet("service", "rm", "hidden")
 
 
-def test_a_service_has_one_address_and_its_tasks_have_theirs(lab: Overlay) -> None:
+def test_a_service_has_one_virtual_ip_and_each_task_its_own_address(lab: Overlay) -> None:
     lab.commands.until(lambda: len(lab.addresses("tasks.web")) == len(NODES), "every replica has its name")
 
     assert len(lab.addresses("web")) == 1
@@ -175,7 +175,9 @@ def test_a_published_port_answers_on_every_host(lab: Overlay) -> None:
     lab.commands.until(lambda: fetched(hosts_at["worker1"]) == "", "the port is closed")
 
 
-def test_a_server_sees_its_clients_where_the_port_preserves_them_and_else_the_nodes(lab: Overlay) -> None:
+def test_a_server_sees_client_addresses_if_the_port_preserves_them_and_node_addresses_if_not(
+    lab: Overlay,
+) -> None:
     ports = ("-p", "published=8080,target=80,source=preserve", "-p", "8081:80")
     create(lab.commands, "who", *ports, "--constraint", "node.hostname==worker2", command=WHO)
     hosts_at = {node: lab.commands.status()[node]["address"] for node in NODES}
@@ -253,7 +255,7 @@ def test_an_update_to_a_broken_image_rolls_back_by_itself_and_loses_nothing(lab:
     assert len(lab.commands.tasks("web")) == len(NODES)
 
 
-def test_what_is_deleted_by_hand_comes_back(lab: Overlay) -> None:
+def test_manually_deleted_network_state_is_restored(lab: Overlay) -> None:
     for namespace in lab.on("worker1", "ls", "/run/netns").split():
         entries = "bridge fdb show dev vxlan0 | grep dst"
         remove = f"{entries} | while read mac _ vtep _; do bridge fdb del $mac dst $vtep dev vxlan0; done"
@@ -271,7 +273,7 @@ def test_what_is_deleted_by_hand_comes_back(lab: Overlay) -> None:
     assert json.loads(output)["interface"] == 1
 
 
-def test_a_diagnosis_finds_nothing_where_all_is_well(lab: Overlay) -> None:
+def test_diagnose_finds_no_fault_on_a_healthy_network(lab: Overlay) -> None:
     lab.commands.until(lambda: lab.addresses("web") == lab.addresses("web.front"), "names are answered")
 
     assert lab.swarmlet("network", "diagnose").endswith(" networks on 3 nodes checked: no problem found\n")
@@ -358,7 +360,7 @@ def test_a_standalone_container_also_resolves_names_of_local_networks(lab: Overl
     assert "Name:\tneighbour" in in_probe(lab, "busybox nslookup neighbour; busybox nslookup shop")
 
 
-def test_a_lone_task_that_starts_first_moves_without_a_lost_request(lab: Overlay) -> None:
+def test_a_single_start_first_task_moves_without_a_lost_request(lab: Overlay) -> None:
     label = ("node", "update", "--label-add", "serves=yes")
     lab.swarmlet(*label, "manager1")
     create(
@@ -414,7 +416,7 @@ def test_traffic_and_dns_continue_without_any_manager(lab: Overlay) -> None:
     assert lab.task_ids("web", "db") == before
 
 
-def test_standalone_containers_outlive_daemons_too(lab: Overlay) -> None:
+def test_standalone_containers_keep_working_without_their_daemons(lab: Overlay) -> None:
     lab.commands.until(lambda: fetched_from(lab, "probe") != "", "it is known again")
 
     assert "Name:\tshop" in in_probe(lab, "busybox nslookup shop")
@@ -464,7 +466,7 @@ def test_a_short_name_resolves_within_the_callers_stack(lab, tmp_path):
     lab.swarmlet("stack", "rm", "live", "test")
 
 
-def test_members_find_each_other_before_they_are_healthy(lab):
+def test_tasks_resolve_each_other_before_they_are_healthy(lab):
     """And names without a dot are found where the engine's resolver keeps them to itself.
 
     It does so where `ndots` is set, and some releases on networks without a way out.

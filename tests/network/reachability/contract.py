@@ -27,7 +27,9 @@ class ReachabilityContract:
             assert cls.balancer in lab.swarmlet("node", "inspect", "--pretty", MANAGER).lower()
             yield lab, TruthTable(lab), list(cls.acts)
 
-    def test_connections_succeed_exactly_where_the_specs_allow_after(self, scenario, act, record_property):
+    def test_connections_succeed_exactly_where_the_specs_allow_after_each_change(
+        self, scenario, act, record_property
+    ):
         lab, table, remaining_acts = scenario
 
         while act in remaining_acts:

@@ -36,7 +36,7 @@ class TestWithoutOverlays(ReachabilityContract):
 @pytest.mark.engine
 @pytest.mark.root
 @pytest.mark.timeout(600)
-def test_the_table_finds_a_rule_and_a_listener_that_no_spec_names():
+def test_the_reachability_check_detects_a_rule_and_a_listener_that_no_spec_declares():
     with running_table_lab() as lab:
         scenarios.deploying(lab)
         addresses = lab.survey().addresses.by_endpoint[Endpoint(WORKER, "db")]

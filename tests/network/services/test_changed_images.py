@@ -54,7 +54,7 @@ def on(lab, node, script, *words):
 
 
 @pytest.mark.parametrize("part", ["layer", "configuration"])
-def test_a_changed_copy_is_refused_and_reported_and_an_honest_one_is_used(lab, part):
+def test_a_tampered_image_copy_is_refused_and_reported_and_an_intact_one_is_used(lab, part):
     (lab.directory.parent / "part").write_text(part)
     python = Path(Plan.load(lab.directory / HONEST).services[-1].command[0]).with_name("python")
     on(lab, HONEST, BUILD, part, str(lab.directory.parent / "base.tar"))

@@ -44,7 +44,7 @@ def create_on_manager(lab, services):
     lab.swarmlet("node", "update", "--availability", "active", "worker1")
 
 
-async def test_a_rebalance_fills_an_empty_node_and_only_stop_first_singles_lose_requests(lab):
+async def test_a_rebalance_fills_an_empty_node_and_only_single_stop_first_replicas_lose_requests(lab):
     ports = {"one": 8001, "two": 8002, "several": 8003}
     flags = {"one": ("--update-order", "start-first"), "two": ("--update-order", "start-first")}
     services = {
@@ -91,7 +91,7 @@ def containers(lab, host):
     return len(lab.lab("exec", host, "--", "docker", "ps", "-q").split())
 
 
-def test_a_service_moves_with_both_volumes_and_starts_once_more(lab):
+def test_a_service_moves_with_both_volumes_and_restarts_only_once(lab):
     mounts = ("--mount", "source=first,target=/first", "--mount", "source=second,target=/second")
     notes_starts = "echo start >>/first/log; echo start >>/second/log; exec busybox sleep 3600"
     create_on_manager(lab, {"app": ("--pin-volumes", *mounts, IMAGE, "sh", "-c", notes_starts)})

@@ -252,14 +252,14 @@ def site():
         yield site
 
 
-def test_the_engines_are_of_three_kinds(site):
+def test_the_lab_has_three_different_kinds_of_engine(site):
     described = [site.on(node, "docker info -f '{{.ServerVersion}} {{.Driver}}'") for node in SERVERS]
 
     assert [each.split()[1] for each in described] == ["overlayfs", "overlay2", "overlay2"]
     assert len(set(described)) == 3
 
 
-def test_an_image_runs_on_all_three_and_its_next_version_needs_only_the_new_layer(site):
+def test_an_image_runs_on_all_engine_kinds_and_its_next_version_sends_only_the_new_layer(site):
     site.build("tool", "FROM base\nCOPY dependencies /\nRUN echo 1 >/version")
     first, first_bytes = site.push("tool")
     site.build("tool", "FROM base\nCOPY dependencies /\nRUN echo 2 >/version")
@@ -329,7 +329,7 @@ def test_an_image_for_another_platform_is_refused(site):
     assert "image foreign is for linux/s390x, but the nodes are linux/" in output
 
 
-def test_a_full_disk_is_named(site):
+def test_a_push_to_a_full_disk_reports_the_cause(site):
     site.build("large", "FROM base\nRUN echo large >/version\nCOPY dependencies /")
     # Where the daemon measures; the engine has its own mounts below.
     layers = site.commands.directory / CONTAINERD / "containerd/io.containerd.snapshotter.v1.overlayfs"
@@ -362,7 +362,7 @@ def test_a_stack_is_built_with_all_of_its_build_section_and_keeps_the_image_with
     site.run("swarmlet", "stack", "rm", "built")
 
 
-def test_a_project_goes_live_by_one_command(site):
+def test_one_command_builds_and_deploys_a_project(site):
     traefik.use_as_router(site.commands)
     for path, text in PROJECT.items():
         (site.project / path).parent.mkdir(exist_ok=True)
@@ -418,7 +418,7 @@ async def test_a_changed_line_sends_under_100_kb_and_fails_no_request(site):
     assert {body.split()[0] for body in load.outcome.bodies} == {"1", "2"}
 
 
-def test_the_application_survives_the_loss_of_any_host_but_the_databases(site):
+def test_the_application_survives_the_loss_of_any_host_except_the_database_host(site):
     (database,) = site.commands.tasks("shop_db")
     image = next(row["Image"] for row in site.commands.rows("service", "ls") if row["Name"] == "shop_web")
     for lost in set(SERVERS) - {database["Node"]}:
@@ -457,7 +457,7 @@ def test_a_fourth_node_gets_an_image_for_its_task_and_the_copies_of_a_lost_node(
     site.run("swarmlet", "service", "rollback", "shop_web")
 
 
-def test_a_task_whose_image_is_lost_says_what_to_do(site):
+def test_a_task_whose_image_is_lost_reports_a_remedy(site):
     site.build("lost", "FROM base\nLABEL is=lost")
     name, _ = site.push("lost")
     site.remove_everywhere(name)

@@ -27,7 +27,7 @@ sleep 600
 GET = "for i in 1 2 3 4 5 6; do busybox timeout 2 busybox wget -Y off -qO- {} 2>/dev/null || echo lost; done"
 
 
-async def test_replicas_join_and_leave_the_balancers_as_they_accept_connections() -> None:
+async def test_replicas_are_balanced_only_while_they_accept_connections() -> None:
     try:
         debians.root()
         root_file_system()

@@ -243,7 +243,7 @@ def test_settings_with_which_the_server_does_not_start_are_left_out(shop):
     [("", "dump,service=gone"), ("--clean --if-exists", "dump,service=gone,volumes=gone_data")],
     ids=["0de3fd11", "216062fb"],
 )
-def test_the_dump_of_an_earlier_release_and_a_removed_service_is_copied(shop, options, tags):
+def test_a_dump_from_an_earlier_release_or_of_a_removed_service_can_be_copied(shop, options, tags):
     saved, host = set(shop.writer.acknowledged), shop.site.snapshots("shop_db")[-1]["hostname"]
     shop.shell(f"swarmlet service exec shop_db pg_dumpall -U postgres {options} >old.sql")
     shop.site.wait_until_idle()
@@ -293,7 +293,7 @@ def test_a_dump_is_not_loaded_on_a_disk_that_has_room_only_for_its_text(shop):
         lab.lab("exec", small, "--", "umount", volumes)
 
 
-def test_a_new_major_version_loses_no_row(shop):
+def test_a_major_database_version_upgrade_loses_no_row(shop):
     shop.import_image(databases.NEW_POSTGRES)
 
     shop.shell(READ_ONLY)

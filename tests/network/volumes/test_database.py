@@ -47,7 +47,7 @@ def shop():
             yield shop
 
 
-def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop):
+def test_a_database_stays_on_its_node_through_a_reboot_and_drain_and_outlives_its_stack(shop):
     lab, home = shop.lab, shop.home()
 
     def waits(why):
@@ -90,7 +90,7 @@ def test_database_moves_and_its_old_copy_stays_until_it_is_removed(shop):
     lab.until(lambda: shop.copies() == {target: "pinned"}, "one copy")
 
 
-def test_database_gets_no_second_server(shop):
+def test_a_second_server_is_not_started_on_a_databases_volume(shop):
     lab, home = shop.lab, shop.home()
     socket = Lab.load(lab.directory).layout.node(home).docker_socket
     docker = ("exec", home, "--", "docker", "-H", f"unix://{socket}")
@@ -125,7 +125,7 @@ def test_single_writer_waits_for_a_replica_that_only_the_engine_knows(shop):
     shop.assert_serves_all_rows_on(home)
 
 
-def test_second_writer_without_the_flag_is_a_question_on_a_terminal_and_a_warning_elsewhere(shop):
+def test_an_undeclared_second_writer_prompts_on_a_terminal_and_warns_otherwise(shop):
     lab = shop.lab
     program = ("postgres-test:1", "/bin/busybox", "sh", "-c", "[ -e /d/x ] && exit; >/d/x; busybox sleep 600")
     lab.create("files", "--pin-volumes", "--mount", "source=files,target=/d", *program)
@@ -220,7 +220,7 @@ def test_released_volume_does_not_start_the_database_on_an_old_copy(shop):
     shop.assert_serves_all_rows_on(new)
 
 
-def test_restored_swarm_does_not_start_the_database_on_the_copy_that_a_move_left(shop, tmp_path):
+def test_a_restored_swarm_does_not_start_the_database_on_the_stale_copy_left_by_a_move(shop, tmp_path):
     lab, old, new, backup = shop.lab, shop.home(), shop.free_node(), str(tmp_path / "swarm.backup")
     lab.swarmlet("system", "backup", "--insecure", backup)
     lab.swarmlet("volume", "move", "shop_data", new, timeout=300)

@@ -121,7 +121,7 @@ def assert_waits_for_its_killed_host(lab, home):
     assert [node for node in NODES if lab.lab("exec", node, "--", "ls", PATH).strip()] == [home]
 
 
-def test_a_project_of_0_4_is_held_on_the_node_where_it_runs(old_lab, tmp_path):
+def test_a_project_deployed_by_release_0_4_is_pinned_to_the_node_where_it_runs(old_lab, tmp_path):
     lab, folder = old_lab, tmp_path / "shop"
     write(folder, {"compose.yaml": DATABASE})
     prepare_paths(lab)
@@ -152,7 +152,7 @@ def test_postgres_on_a_path_waits_for_its_killed_host(lab, tmp_path):
     lab.swarmlet("stack", "rm", "shop")
 
 
-def test_data_folders_and_projects_are_renamed_as_the_refusals_say(lab, tmp_path):
+def test_data_folders_and_projects_can_be_renamed_by_following_the_error_advice(lab, tmp_path):
     def follow(said):
         commands = re.findall(r'"(swarmlet [^"]+)"', said.partition("To start empty")[0])
         assert commands

@@ -16,7 +16,7 @@ from swarmlet.util.files import replace_file
 LONG_SECONDS = 0.2
 
 
-async def test_a_change_that_is_cancelled_does_not_overtake_the_next(
+async def test_a_cancelled_change_is_not_applied_after_the_next_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writing, next_one = threading.Event(), threading.Event()

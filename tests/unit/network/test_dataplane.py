@@ -109,7 +109,7 @@ async def test_overlays_and_containers_follow_the_data_path(
     assert changed.called
 
 
-async def test_a_data_path_that_is_away_or_that_the_managers_ignore_is_an_error(
+async def test_an_unavailable_data_path_or_one_that_the_managers_ignore_is_an_error(
     node: Node, host: Host
 ) -> None:
     plane, table = await node.plane(data_path="wg0"), make_table()
@@ -172,7 +172,7 @@ async def test_no_path_is_probed_from_a_container_that_other_nodes_cannot_answer
     assert probe.await_args.args[1] == {}
 
 
-async def test_the_spec_of_the_ipam_driver_goes_when_the_node_leaves(node: Node, tmp_path: Path) -> None:
+async def test_the_ipam_plugin_spec_is_removed_when_the_node_leaves(node: Node, tmp_path: Path) -> None:
     plane = await node.plane(plugin_specs=tmp_path / "specs")
     assert plane.has_ipam and list((tmp_path / "specs").iterdir())
 

@@ -123,7 +123,7 @@ def test_a_service_with_both_families_is_balanced_in_each() -> None:
     assert desired.virtual_services({"n1": IPv4Address("10.0.1.9")}) == [four]
 
 
-def test_both_addresses_of_a_task_are_behind_one_hardware_address() -> None:
+def test_both_addresses_of_a_task_share_one_mac_address() -> None:
     (spec,) = overlays(read(make_table(make_dual_service())))
 
     mac = mac_of(IPv4Address("10.0.1.6"))
@@ -142,7 +142,7 @@ def test_names_have_addresses_of_both_families() -> None:
     assert names.reverse(ON_N1, IPv6Address("fd00:1::2")) == "web.front"
 
 
-def test_where_ipv6_is_not_balanced_names_lead_to_ipv4_service_addresses() -> None:
+def test_without_ipv6_balancing_names_resolve_to_ipv4_virtual_ips() -> None:
     desired = Reader(without_ipv6=True).read(make_table(make_dual_service()))
 
     assert desired.names.lookup(ON_N1, "web") == Addresses((IPv4Address("10.0.1.2"),))
@@ -185,7 +185,7 @@ def test_names_resolve_to_the_virtual_ip_to_all_tasks_and_to_each_task() -> None
     assert table.lookup(ON_N1, "web.2.t2") is None
 
 
-def test_a_task_that_has_begun_has_its_names_before_it_is_healthy() -> None:
+def test_a_started_task_resolves_before_it_is_healthy() -> None:
     begun = make_endpoint("t2", "there", "10.0.1.6", pb.ENDPOINT_STATE_STARTING)
     begun.has_begun = True
     service = make_service(make_endpoint("t1", "here", "10.0.1.5"), begun)
@@ -230,13 +230,13 @@ def test_without_a_virtual_ip_the_name_resolves_to_the_tasks() -> None:
     assert table.lookup(ON_N1, "web") == Addresses((IPv4Address("10.0.1.5"),), rotates=True)
 
 
-def test_nothing_has_a_name_on_the_ingress_network() -> None:
+def test_the_ingress_network_has_no_dns_names() -> None:
     names = read(make_table(make_service(), ingress=True)).names
 
     assert names.lookup(names.dns_client({"n1": IPv4Address("10.0.1.9")}), "web") is None
 
 
-def test_only_what_changed_is_read_again() -> None:
+def test_only_changed_entries_are_recomputed() -> None:
     reader = Reader()
     kept = make_service(make_endpoint("t1", "here", "10.0.1.5"))
     first = reader.read(make_table(kept)).virtual_services({"n1": IPv4Address("10.0.1.9")})

@@ -44,7 +44,7 @@ def test_new_connections_prefer_ready_tasks_and_fail_open(readiness, used):
     assert active(service_with(*readiness)) == used
 
 
-def test_a_ready_task_behind_a_broken_path_does_not_count():
+def test_a_ready_task_behind_a_broken_path_does_not_count_as_available():
     assert active(service_with(READY, NOT_READY), {NodePath("node0"): Silence.SHORT}) == [1]
 
 

@@ -19,7 +19,7 @@ ENDPOINTS = [
 
 
 @pytest.mark.parametrize("is_relieved", [True, False])
-async def test_running_containers_are_served_until_a_daemon_is_back_or_they_have_ended(
+async def test_the_fallback_serves_containers_until_a_daemon_returns_or_they_have_ended(
     tmp_path, monkeypatch, is_relieved
 ):
     running, containers, steps = {"web", "broken"}, {}, []

@@ -3,7 +3,7 @@
 from swarmlet.network import leftovers
 
 
-async def test_other_nodes_lose_their_overlays_and_then_their_ingress_even_if_one_fails(monkeypatch):
+async def test_cleanup_removes_other_nodes_overlays_and_then_their_ingress_even_if_one_fails(monkeypatch):
     steps = []
 
     class Part:

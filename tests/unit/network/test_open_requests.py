@@ -67,7 +67,7 @@ def replica(request):
 
 
 @pytest.mark.integration
-async def test_a_kept_connection_is_awaited_only_between_request_and_response(replica):
+async def test_a_keep_alive_connection_is_awaited_only_between_request_and_response(replica):
     assert not await replica.is_awaited()
 
     for _ in range(2):
@@ -99,7 +99,7 @@ async def test_a_response_right_after_its_request_leaves_the_connection_idle(rep
     assert not await replica.is_awaited()
 
 
-async def test_a_client_that_never_pauses_is_not_awaited(replica):
+async def test_a_continuously_streaming_client_is_not_awaited(replica):
     replica.exchange("c")
     awaited = asyncio.create_task(replica.is_awaited())
     while not awaited.done():
@@ -141,7 +141,7 @@ async def test_a_download_is_awaited(replica):
     assert await replica.is_awaited()
 
 
-async def test_the_last_replica_does_not_prolong_its_outage(replica):
+async def test_the_last_replica_does_not_wait_for_open_requests(replica):
     replica.client.sendall(b"request")
     replica.other.state = pb.ENDPOINT_STATE_STARTING
 

@@ -21,7 +21,7 @@ from tests.unit.network.endpoints import make_endpoint, make_network, make_servi
 from tests.unit.network.reachability import HERE, THERE, Node, a_table, used
 
 
-def test_router_mesh_service_address_names_and_proxy_all_leave_a_silent_node_out():
+def test_router_mesh_virtual_ip_dns_and_proxy_all_exclude_an_unreachable_node():
     inner = Node(a_table(), silent=["there"]).run_for(2.1)
     published = Node(a_table(ingress=True), silent=["there"]).run_for(2.1)
 
@@ -49,7 +49,7 @@ def test_an_unreachable_task_keeps_its_connections_and_its_own_name():
     assert desired.names.lookup(desired.names.dns_client({"n1": own}), "web.2.t2").addresses == (there,)
 
 
-def test_a_moment_of_silence_changes_nothing():
+def test_a_brief_probe_failure_changes_nothing():
     node = Node(a_table())
 
     async def story():
@@ -76,7 +76,7 @@ def test_probation_of_a_flapping_node_doubles_and_resets_after_a_stable_period()
     assert node.run(story) == pytest.approx([0, 8, 16, 32, 64, 120, 120, 0], abs=1.5)
 
 
-def test_a_link_that_is_off_and_on_for_five_seconds_each_is_used_again_only_once():
+def test_a_link_that_flaps_every_five_seconds_is_restored_only_once():
     node = Node(a_table())
 
     async def story():
@@ -130,7 +130,7 @@ def test_a_node_on_probation_is_preferred_to_an_unreachable_node():
     assert node.run(story) == (["far"], ["there"])
 
 
-def test_dropped_esp_takes_out_only_the_tasks_on_encrypted_networks():
+def test_dropped_esp_packets_exclude_only_tasks_on_encrypted_networks():
     secret = make_network("n2", "secret", vni=4097)
     secret.spec.driver_configuration.options[networks.ENCRYPTED_OPTION] = ""
     hidden = make_service(
@@ -194,7 +194,7 @@ def test_a_path_on_probation_is_reported_while_it_flaps_but_not_after_it_has_ans
     assert node.used == ["here"]
 
 
-def test_a_node_without_a_session_does_not_blame_the_others():
+def test_a_node_without_a_session_reports_no_other_node_as_unreachable():
     node = Node(a_table(), silent=["there"])
     node.is_cut_off = True
 
@@ -215,7 +215,7 @@ def test_a_path_that_can_no_longer_be_probed_is_used_again():
     assert (node.used, node.reports[-1]) == (["here", "there"], [])
 
 
-def test_a_new_table_that_still_lists_a_silent_node_does_not_bring_it_back():
+def test_a_new_table_that_still_lists_an_unreachable_node_does_not_restore_it():
     node = Node(a_table(), silent=["there"])
     node.run_for(5)
 
@@ -251,7 +251,7 @@ def test_credentials_can_be_read_back_from_the_routers_configuration():
 
 
 @pytest.mark.integration
-async def test_without_overlays_a_host_that_accepts_or_refuses_answers_and_a_silent_one_does_not(monkeypatch):
+async def test_without_overlays_a_host_is_reachable_if_it_accepts_or_refuses_a_connection(monkeypatch):
     monkeypatch.setattr("swarmlet.network.proxy.port_probes._CONNECT_TIMEOUT_SECONDS", 0.5)
     network = NodeNetwork(
         **dict.fromkeys(("runtime", "state", "remembered", "dns_fallback", "standalone_changed")),

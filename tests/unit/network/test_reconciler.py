@@ -41,7 +41,7 @@ async def test_nothing_is_touched_before_the_first_table(node: Node) -> None:
     assert not node.overlays.syncs.is_set()
 
 
-async def test_few_containers_are_synced_at_once_however_many_there_are(node, monkeypatch) -> None:
+async def test_concurrent_container_syncs_are_bounded(node, monkeypatch) -> None:
     """Each has a thread. A hundred at work would starve the event loop, and the node would be marked Down."""
     at_once, busy = [], set()
 
@@ -75,7 +75,7 @@ def encrypted_table() -> EndpointTable:
     return table
 
 
-async def test_an_encrypted_network_is_made_with_the_keys_that_were_told(node: Node) -> None:
+async def test_an_encrypted_network_is_created_with_the_received_keys(node: Node) -> None:
     plane = await node.plane()
 
     await plane.apply(encrypted_table())
@@ -84,7 +84,7 @@ async def test_an_encrypted_network_is_made_with_the_keys_that_were_told(node: N
     assert node.overlays.keys == EncryptionKeys(2, {clock: bytes([clock]) * 32 for clock in (1, 2, 3)})
 
 
-async def test_a_node_that_cannot_encrypt_has_the_other_networks_and_refuses_containers_on_that_one(
+async def test_a_node_that_cannot_encrypt_refuses_containers_only_on_the_encrypted_network(
     node: Node,
 ) -> None:
     plane = await node.plane(without_encryption="overlay encryption is not available on this node: no ESP")
@@ -152,7 +152,7 @@ def resolved(plane: KernelDataplane, name: str) -> list[str]:
     )
 
 
-async def test_a_container_whose_namespace_cannot_be_opened_at_first_has_names_later(
+async def test_a_container_whose_namespace_cannot_be_opened_at_first_gets_dns_later(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Refused(Container):
@@ -172,7 +172,7 @@ async def test_a_container_whose_namespace_cannot_be_opened_at_first_has_names_l
     assert len(plane._sandboxes.opened()) == 1
 
 
-async def test_names_lead_to_an_address_only_once_it_works(
+async def test_names_resolve_to_an_address_only_once_it_works(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found: list[list[str]] = []
@@ -217,7 +217,7 @@ async def test_periodic_fdb_repairs_are_counted(node: Node) -> None:
     await until(lambda: plane.repaired["fdb"] >= 2)
 
 
-async def test_a_node_that_left_has_nothing_in_its_kernel(node: Node) -> None:
+async def test_a_node_that_leaves_removes_all_its_kernel_state(node: Node) -> None:
     plane = await node.plane()
     await plane.apply(make_table())
     await node.attached(plane)
@@ -271,7 +271,7 @@ async def test_a_table_does_not_wait_for_a_repair(node, monkeypatch, part, metho
     await repair
 
 
-async def test_only_its_containers_wait_for_a_new_network(node, monkeypatch) -> None:
+async def test_a_new_network_delays_only_its_own_containers(node, monkeypatch) -> None:
     plane, table = await plane_with_drift(node, monkeypatch), make_table()
     node.overlays.updates_peers = True
     _, resume = block(monkeypatch, node.overlays, "sync")

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.root
 HOST = "127.83.0.1"
 
 
-def test_a_refused_connection_is_seen_but_no_accepted_one_even_if_it_is_reset_later():
+def test_refused_connections_are_detected_but_accepted_and_later_reset_ones_are_not():
     with (
         closing(Refusals()) as refusals,
         socket.create_server((HOST, 0)) as server,

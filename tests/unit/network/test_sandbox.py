@@ -89,7 +89,7 @@ def parts(monkeypatch: pytest.MonkeyPatch) -> Parts:
     return Parts(monkeypatch)
 
 
-async def test_a_sandbox_that_cannot_be_opened_keeps_nothing_that_would_keep_its_namespace_alive(
+async def test_a_sandbox_that_fails_to_open_keeps_no_reference_to_its_namespace(
     parts: Parts,
 ) -> None:
     parts.names.open.side_effect = FailedPrecondition("no nftables")
@@ -130,7 +130,7 @@ async def test_ipv6_return_paths_are_maintained_once_a_port_has_preserved_ipv6_s
 
 
 @pytest.mark.parametrize(("client_seconds", "waited"), [(0, 0.1), (1, 1.1), (60, 5)])
-def test_a_server_is_waited_for_until_it_has_had_no_client_for_a_moment(
+def test_a_server_is_awaited_until_it_has_briefly_had_no_clients(
     parts: Parts, monkeypatch: pytest.MonkeyPatch, client_seconds: float, waited: float
 ) -> None:
     async def story() -> float:
@@ -145,7 +145,9 @@ def test_a_server_is_waited_for_until_it_has_had_no_client_for_a_moment(
 
 
 @pytest.mark.parametrize("has_interface", [False, True])
-async def test_the_first_sync_outlasts_a_late_interface_but_not_a_refusal(parts, monkeypatch, has_interface):
+async def test_the_first_sync_tolerates_a_late_interface_but_fails_on_a_kernel_error(
+    parts, monkeypatch, has_interface
+):
     monkeypatch.setattr(sandbox, "_BALANCER_RETRY_SECONDS", 0)
     monkeypatch.setattr(sandbox, "is_here", lambda address: has_interface)
     parts.balancer.sync.side_effect = [*[sandbox.BalancerFailed("no route")] * 100, 0]

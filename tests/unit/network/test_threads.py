@@ -5,7 +5,7 @@ import threading
 from swarmlet.network import threads
 
 
-def test_no_call_waits_for_another_and_idle_threads_end(monkeypatch):
+def test_calls_do_not_block_each_other_and_idle_threads_exit(monkeypatch):
     monkeypatch.setattr(threads, "IDLE_SECONDS", 0.001)
     pool, together = threads.CachedThreadPool(), threading.Barrier(40)
 

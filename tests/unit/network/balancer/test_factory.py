@@ -41,7 +41,7 @@ def test_without_nftables_for_ipv6_services_are_balanced_by_their_ipv4_addresses
     assert (chosen.make().name, chosen.balances_ipv6) == ("ipvs", False)
 
 
-def test_nftables_is_chosen_on_request():
+def test_nftables_is_chosen_when_explicitly_requested():
     chosen = factory.choose_balancer("nftables")
 
     assert (chosen.name, chosen.make().name) == ("nftables", "nftables")

@@ -27,7 +27,7 @@ def test_a_task_that_drains_is_not_lost():
     assert peers(replace(TABLE, services=[make_service(LOCAL, draining)])) == Peers()
 
 
-def test_the_ingress_address_of_a_removed_node_is_a_lost_caller():
+def test_the_ingress_address_of_a_removed_node_is_marked_as_a_lost_caller():
     assert peers(replace(TABLE, nodes={"here": TABLE.nodes["here"]})).lost_callers == {REMOTE_NODE}
 
 

@@ -101,7 +101,7 @@ def test_only_callers_of_a_lost_server_are_reset_also_behind_a_virtual_ip(namesp
     assert (namespace.destroyed, namespace.tickled, namespace.tickled_clients) == (lost, [], [])
 
 
-def test_a_server_loses_a_lost_caller_and_the_clients_that_came_through_a_lost_node(namespace):
+def test_a_servers_connections_from_a_lost_caller_or_through_a_lost_node_are_reset(namespace):
     lost = [
         namespace.socket(THERE, is_server=True),
         namespace.socket(CLIENT, is_server=True, node=REMOTE_NODE),
@@ -114,7 +114,7 @@ def test_a_server_loses_a_lost_caller_and_the_clients_that_came_through_a_lost_n
     assert namespace.destroyed == lost
 
 
-def test_a_kernel_that_cannot_destroy_sockets_has_them_tickled(namespace):
+def test_tickle_acks_are_sent_if_the_kernel_cannot_destroy_sockets(namespace):
     namespace.can_destroy = False
     lost = namespace.socket(THERE)
 
@@ -123,7 +123,7 @@ def test_a_kernel_that_cannot_destroy_sockets_has_them_tickled(namespace):
     assert namespace.tickled == [lost]
 
 
-def test_after_a_return_connections_are_only_tickled_and_again_while_they_are_open(namespace):
+def test_after_a_peer_returns_open_connections_get_repeated_tickle_acks_and_no_reset(namespace):
     stays, ends = namespace.socket(THERE, is_server=True), namespace.socket(THERE)
     namespace.socket(OTHER)
     namespace.socket(THERE, is_connecting=True)
@@ -135,7 +135,7 @@ def test_after_a_return_connections_are_only_tickled_and_again_while_they_are_op
 
 
 @pytest.mark.parametrize("table", [LOST_SERVER, RETURNED])
-def test_clients_of_a_published_port_are_tickled_with_pauses(namespace, table):
+def test_tickle_acks_to_clients_of_a_published_port_are_paced(namespace, table):
     client = namespace.forward(THERE)
     namespace.forward(THERE, is_established=False)
     namespace.forward(OTHER)
@@ -145,7 +145,7 @@ def test_clients_of_a_published_port_are_tickled_with_pauses(namespace, table):
     assert namespace.tickled_clients == [client, client]
 
 
-def test_clients_that_conntrack_has_forgotten_are_tickled_once_more_when_their_task_returns(namespace):
+def test_clients_missing_from_conntrack_get_another_tickle_ack_when_their_task_returns(namespace):
     client = namespace.forward(THERE)
     again = replace(TABLE, verdicts=Verdicts(returns={"there": 2}))
 
@@ -155,7 +155,7 @@ def test_clients_that_conntrack_has_forgotten_are_tickled_once_more_when_their_t
 
 
 @pytest.mark.parametrize("error", [NotFound("the container has ended"), OSError("no memory")])
-def test_a_namespace_that_fails_does_not_keep_the_others_from_their_resets(namespace, error):
+def test_a_failing_namespace_does_not_prevent_resets_in_the_others(namespace, error):
     async def failing(_):
         raise error
 

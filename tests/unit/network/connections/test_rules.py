@@ -149,7 +149,7 @@ def test_a_stalled_node_declares_no_peer_lost_and_checks_its_own_connections(mon
     assert node.reachability.table.verdicts.returns["here"]
 
 
-def test_a_node_that_is_down_is_neither_reported_nor_warned_of():
+def test_a_node_that_is_down_causes_no_path_report_or_warning():
     table = with_successor()
     table.nodes["there"].is_down = True
     node = Node(table, silent=["there"])

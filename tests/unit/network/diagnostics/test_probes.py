@@ -47,7 +47,7 @@ async def test_echo_probes_every_size_and_returns_right_after_the_last_reply(mon
     assert list(responses.answered) == requested
 
 
-async def test_a_host_that_accepts_or_refuses_a_connection_answers(monkeypatch):
+async def test_a_host_that_accepts_or_refuses_a_connection_counts_as_reachable(monkeypatch):
     async def answers(server):
         with probes.tcp_socket() as sock:
             return await probes.answers_tcp(sock, LOOPBACK, server.getsockname()[1])

@@ -195,7 +195,7 @@ async def test_the_largest_packet_size_that_passes_is_measured(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("answer", [True, False, None])
-async def test_tcp_is_reported_where_echo_requests_pass_unless_it_could_not_be_tried(
+async def test_blocked_tcp_is_reported_where_ping_works_unless_tcp_could_not_be_probed(
     monkeypatch: pytest.MonkeyPatch, answer: bool | None
 ) -> None:
     monkeypatch.setattr(Kernel, "answers_tcp", AsyncMock(return_value=answer))

@@ -61,7 +61,7 @@ def test_names_of_networks_that_the_client_is_not_on_are_not_known() -> None:
     assert TABLE.reverse(TABLE.dns_client(ON_BACK), FIRST) is None
 
 
-def test_a_service_that_nobody_serves_still_has_its_name() -> None:
+def test_a_service_without_backends_still_resolves() -> None:
     table = NameTable([NamedNetwork("n", "net", services=(NamedService("idle"),))])
 
     assert table.lookup(DnsClient(("n",)), "idle") == Addresses((), rotates=True)
@@ -119,7 +119,7 @@ def test_a_short_name_resolves_to_the_clients_own_stack_on_any_network():
     assert addresses("api", stranger, table) == ("10.0.1.3", "10.0.1.5")
 
 
-def test_the_order_of_networks_is_that_of_their_names_and_not_of_joining_them():
+def test_networks_are_searched_in_name_order_and_not_in_join_order():
     table = NameTable(
         NamedNetwork(f"n{i}", name, services=(NamedService("db", virtual_ips=(ip_address(f"10.0.{i}.2"),)),))
         for i, name in enumerate(("blue", "amber", "coral"))
@@ -130,7 +130,7 @@ def test_the_order_of_networks_is_that_of_their_names_and_not_of_joining_them():
         assert addresses("db", dict(order), table) == ("10.0.1.2",)
 
 
-def test_members_that_are_not_healthy_yet_find_each_other():
+def test_tasks_that_are_not_healthy_yet_resolve_each_other():
     running, starting = task("c.1", FIRST), task("c.2", SECOND)
 
     def table(**service):

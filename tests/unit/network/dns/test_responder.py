@@ -50,7 +50,7 @@ def many(count: int) -> NameTable:
     return NameTable([NamedNetwork("n-front", "front", services=(NamedService("big", tasks=tasks),))])
 
 
-def test_a_name_is_answered_with_its_virtual_ip_for_five_seconds() -> None:
+def test_a_service_name_resolves_to_its_virtual_ip_with_a_ttl_of_five_seconds() -> None:
     response = send_request("web")
 
     assert values(response) == ["10.0.1.2"]
@@ -72,14 +72,14 @@ def test_the_order_of_addresses_varies_between_responses() -> None:
     assert firsts == {"10.0.1.3", "10.0.1.4"}
 
 
-def test_a_name_without_ipv6_has_an_empty_answer_and_is_not_denied() -> None:
+def test_an_aaaa_query_for_an_ipv4_only_name_gets_an_empty_answer_and_not_nxdomain() -> None:
     response = send_request("web", "AAAA")
 
     assert (response.header.rcode, values(response)) == (RCODE.NOERROR, [])
     assert send_request("web", "MX").header.rcode == RCODE.NOERROR
 
 
-def test_ipv6_addresses_are_answered() -> None:
+def test_aaaa_queries_are_answered() -> None:
     service = NamedService("six", virtual_ips=(ip_address("10.0.1.2"), ip_address("fd00::2")))
     of = responder(NameTable([NamedNetwork("n-front", "front", services=(service,))]))
 
@@ -87,7 +87,7 @@ def test_ipv6_addresses_are_answered() -> None:
     assert values(send_request("six", "A", of=of)) == ["10.0.1.2"]
 
 
-def test_addresses_are_answered_with_names() -> None:
+def test_reverse_lookups_are_answered() -> None:
     assert values(send_request("4.1.0.10.in-addr.arpa", "PTR")) == ["web.2.bbb.front."]
     assert values(send_request("2.1.0.10.IN-ADDR.arpa", "PTR")) == ["web.front."]
 
@@ -114,7 +114,7 @@ def test_a_new_table_is_used_at_once() -> None:
     assert values(send_request("big", of=of)) == ["10.0.0.1"]
 
 
-def test_an_answer_that_does_not_fit_asks_for_tcp() -> None:
+def test_an_oversized_response_is_truncated_so_the_client_retries_over_tcp() -> None:
     of = responder(many(300))
 
     assert send_request("big", of=of).header.tc == 1
@@ -184,7 +184,7 @@ def test_a_corrupted_query_raises_no_exception(position: int, value: int, name: 
 
 
 @pytest.mark.parametrize("kind", ["A", "AAAA", "MX", "HTTPS", "SOA", "NS", "TXT", "CAA"])
-def test_an_alias_hides_only_the_addresses_of_a_public_domain(kind: str) -> None:
+def test_an_alias_shadows_only_the_address_records_of_a_public_domain(kind: str) -> None:
     proxy = NamedService("proxy", aliases=("example.com",), virtual_ips=(ip_address("10.0.1.2"),))
     resolver = responder(NameTable([NamedNetwork("n1", "front", (proxy,))]))
     query = bytes(DNSRecord.question("example.com", kind).pack())

@@ -172,7 +172,7 @@ async def test_cluster_names_are_never_forwarded_upstream() -> None:
     assert elsewhere.asked == 0
 
 
-async def test_the_next_nameserver_is_asked_when_one_is_silent() -> None:
+async def test_the_next_nameserver_is_queried_when_one_times_out() -> None:
     async with (
         upstream_server(Elsewhere(answers=False)) as silent,
         upstream_server(Elsewhere()) as speaking,
@@ -203,7 +203,7 @@ async def test_an_upstream_response_with_the_wrong_id_is_ignored() -> None:
     assert [str(r.rdata) for r in response.rr] == ["192.0.2.1"]
 
 
-async def test_a_flood_of_unknown_names_is_bounded_and_leaves_other_containers_their_lookups() -> None:
+async def test_a_flood_of_unknown_names_is_bounded_and_does_not_starve_other_containers() -> None:
     silent, upstream = Elsewhere(answers=False), Upstream(rng=random.Random(1), try_seconds=60)
     async with (
         upstream_server(silent) as down,
@@ -234,7 +234,7 @@ async def test_one_client_cannot_hold_every_connection() -> None:
     assert counts.dropped == 1
 
 
-def test_nameservers_are_read_as_the_c_library_does(tmp_path: Path) -> None:
+def test_nameservers_are_parsed_as_by_the_c_library(tmp_path: Path) -> None:
     path = tmp_path / "resolv.conf"
     path.write_text(
         "# none\nsearch x\nnameserver 10.0.0.1\nnameserver\nnameserver fd00::1\noptions ndots:0\n"
@@ -244,7 +244,7 @@ def test_nameservers_are_read_as_the_c_library_does(tmp_path: Path) -> None:
     assert nameservers_of(tmp_path / "missing") == []
 
 
-async def test_a_connection_is_closed_once_its_client_has_nothing_more_to_ask() -> None:
+async def test_a_connection_is_closed_once_its_client_has_no_more_queries() -> None:
     async with resolver() as (_, port):
         reader, writer = await asyncio.open_connection(HOST, port)
         writer.write_eof()

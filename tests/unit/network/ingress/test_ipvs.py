@@ -119,7 +119,7 @@ def test_after_a_refusal_the_next_write_starts_from_what_the_kernel_has(kernel):
     assert kernel.weights(WEB) == {B: 1}
 
 
-def test_a_setting_that_cannot_be_written_is_named(kernel):
+def test_a_setting_that_cannot_be_written_is_named_in_the_error(kernel):
     kernel.icmp_limit.unlink()
     kernel.icmp_limit.mkdir()
 
@@ -127,7 +127,7 @@ def test_a_setting_that_cannot_be_written_is_named(kernel):
         write(IPVS.inside())
 
 
-def test_removal_leaves_nothing_and_a_write_brings_it_all_back(kernel):
+def test_removal_leaves_nothing_and_the_next_write_restores_everything(kernel):
     rules = IPVS.inside()
     arguments = (OWN, 1410, ports(Forward("tcp", 80, [A], preserves_source=True)))
     rules.write(*arguments)

@@ -102,7 +102,7 @@ class Kernel:
         return 0
 
 
-async def test_a_change_of_one_service_does_not_cost_reading_all(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_change_to_one_service_does_not_reread_all_services(monkeypatch: pytest.MonkeyPatch) -> None:
     kernel, read = Kernel(), []
 
     def read_ports(services: Iterable[pb.ServiceEndpoints], network_id: str) -> Forwards:
@@ -159,7 +159,7 @@ async def test_a_node_behind_nat_probes_its_ports_at_a_local_address(
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])
-async def test_the_kernel_keeps_its_ports_for_a_successor_unless_the_node_leaves(
+async def test_ports_stay_published_for_the_next_daemon_unless_the_node_leaves(
     monkeypatch: pytest.MonkeyPatch, is_leaving: bool
 ) -> None:
     kernel, embedded, reservation = Mock(remove=AsyncMock()), AsyncMock(), Mock(check=AsyncMock())

@@ -59,7 +59,7 @@ def reservation(tmp_path: Path) -> Iterator[Reservation]:
 @pytest.mark.parametrize(
     ("listening", "published"), [(LOCAL, LOCAL), (LOCAL, ""), ("0.0.0.0", LOCAL), (f"::ffff:{LOCAL}", "")]
 )
-async def test_a_program_keeps_its_port(reservation, listening, published, kind):
+async def test_a_port_in_use_by_a_host_program_is_not_taken_over(reservation, listening, published, kind):
     with program(listening, kind) as number:
         assert not await publishes(reservation, port(number, published, kind))
 
@@ -67,7 +67,7 @@ async def test_a_program_keeps_its_port(reservation, listening, published, kind)
     assert f"is not served: it is in use on the host by {name}" in reservation.problems[0]
 
 
-async def test_a_socket_that_is_only_bound_keeps_its_port(reservation):
+async def test_a_port_with_a_bound_but_not_listening_socket_is_not_taken_over(reservation):
     with program(listens=False) as number:
         assert not await publishes(reservation, port(number))
 

@@ -17,7 +17,9 @@ printf -- '-A SWARMLET -j DROP\\n'
 """
 
 
-def test_comments_of_others_may_be_in_any_encoding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_comments_of_other_programs_may_be_in_any_encoding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     program = tmp_path / "iptables-save"
     program.write_text(SAVED)
     program.chmod(0o755)

@@ -33,7 +33,7 @@ def test_no_two_services_share_a_counter_and_no_rule_is_ever_replaced(steps):
         before = assigned
 
 
-def test_updates_of_one_service_after_the_other_need_no_new_chain():
+def test_successive_service_updates_need_no_new_chain():
     chains = make_chains()
     services = dict.fromkeys(range(100), "xxx")
     chains.assign(services)

@@ -138,7 +138,7 @@ def test_an_incremental_peer_update_gives_the_same_tables_as_a_full_sync(
     assert kernel_neighbours(had.neighbours, others) == desired.neighbours
 
 
-def test_peers_that_contradict_each_other_mean_the_same_in_any_order() -> None:
+def test_conflicting_peers_give_the_same_result_in_any_order() -> None:
     low, high = IPv4Address("192.168.0.2"), IPv4Address("192.168.0.3")
     address = IPv4Address("10.0.1.5")
     one, other = (
@@ -152,7 +152,7 @@ def test_peers_that_contradict_each_other_mean_the_same_in_any_order() -> None:
     assert set(found[0].forwarding.values()) == {low.packed}
 
 
-def test_an_entry_that_the_kernel_may_forget_is_written_again() -> None:
+def test_an_entry_that_the_kernel_may_expire_is_rewritten() -> None:
     mac, vtep, address = bytes(5) + b"\1", bytes([10, 0, 0, 1]), bytes([10, 0, 1, 5])
     forgotten = forwarding_steps(LINK, {mac: vtep}, [forwarding_entry(mac, vtep, state=2)], drift=True)
     stale = neighbour_steps(LINK, {address: mac}, [neighbour_entry(address, mac, state=4)], drift=True)

@@ -84,7 +84,7 @@ def test_the_address_changes_only_when_the_interface_has_lost_it(host, started):
 
 @each_setting
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"configured": "wg0", "address": "x", "mtu": 1}'])
-def test_a_damaged_file_is_replaced(host, started, tmp_path, configured, text):
+def test_a_corrupt_data_path_file_is_replaced(host, started, tmp_path, configured, text):
     (tmp_path / "data-path").write_text(text)
     started(configured)
     host.link = None
@@ -92,7 +92,7 @@ def test_a_damaged_file_is_replaced(host, started, tmp_path, configured, text):
     assert started(configured).mtu == 1420
 
 
-def test_a_file_that_cannot_be_written_does_not_break_the_path(started, tmp_path):
+def test_an_unwritable_file_does_not_break_the_data_path(started, tmp_path):
     (tmp_path / "data-path").mkdir()
 
     assert started("wg0").source == ADDRESS

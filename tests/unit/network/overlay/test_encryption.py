@@ -148,7 +148,7 @@ def test_reserved_spis_are_not_used() -> None:
     assert spi_of(IPv4Address("32.0.0.5"), 7) == 256 + 5
 
 
-def test_every_direction_and_clock_has_a_key_of_its_own() -> None:
+def test_every_direction_and_lamport_time_has_its_own_key() -> None:
     states = [
         state_of(*ends, clock, SECRET) for ends in ((ONE, TWO), (TWO, ONE), (ONE, THREE)) for clock in (1, 2)
     ]
@@ -214,7 +214,7 @@ def test_inbound_and_outbound_policies_are_installed_and_other_policies_removed(
     assert removed.changes == [xfrm.remove_policy(Policy(True, 4794))]
 
 
-def test_no_key_is_in_what_a_log_would_show() -> None:
+def test_keys_never_appear_in_loggable_text() -> None:
     state = state_of(ONE, TWO, 1, SECRET)
     keys = EncryptionKeys(1, {1: SECRET})
     peering = Peering(ONE, frozenset([TWO]), keys)

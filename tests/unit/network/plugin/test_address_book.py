@@ -99,7 +99,7 @@ async def test_leases_are_kept_over_a_reboot_while_no_manager_answers(node, monk
     assert [each.address for each in node.described.lease_requests] == ["10.0.1.50/24"]
 
 
-async def test_a_refusal_reaches_the_user_and_ends_the_request(node):
+async def test_a_refused_address_request_is_reported_to_the_user_and_not_retried(node):
     with pytest.raises(FailedPrecondition, match="in use by task web"):
         await node.answered(node.book.claim("n1", "10.0.1.40/24"), error="in use by task web")
 
@@ -128,7 +128,7 @@ async def test_no_address_is_released_that_the_engines_own_ipam_could_assign(nod
     assert not node.described.released_addresses
 
 
-async def test_the_leader_hears_of_no_release_that_is_not_on_disk(node, monkeypatch):
+async def test_an_address_release_is_reported_to_the_leader_only_once_it_is_on_disk(node, monkeypatch):
     await node.answered(node.book.claim("n1", "10.0.1.40/24"), address="10.0.1.40/24")
     (lease,) = node.described.lease_requests
     lease.is_recalled = True

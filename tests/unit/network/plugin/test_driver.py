@@ -365,7 +365,7 @@ async def test_a_sandbox_that_opens_after_its_standalone_container_has_left_is_c
     await until(lambda: cleared == [False, True])
 
 
-async def test_with_the_daemons_ipam_no_two_guests_get_one_address(node: Node) -> None:
+async def test_the_daemons_ipam_never_gives_two_standalone_containers_the_same_address(node: Node) -> None:
     plane = await node.plane()
     await plane.apply(guest_table())
     options = {networks.ENGINE_NETWORK_OPTION: "n1", networks.ENGINE_IPAM_OPTION: ""}

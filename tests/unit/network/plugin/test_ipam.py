@@ -6,7 +6,7 @@ import stat
 from swarmlet.network.plugin.ipam import install_spec, remove_spec
 
 
-def test_the_spec_is_written_only_if_it_differs_and_can_be_removed_twice(tmp_path):
+def test_the_plugin_spec_is_written_only_if_it_differs_and_can_be_removed_twice(tmp_path):
     directory = tmp_path / "docker/plugins"
     assert install_spec(directory)
     (spec,) = directory.iterdir()
@@ -22,7 +22,7 @@ def test_the_spec_is_written_only_if_it_differs_and_can_be_removed_twice(tmp_pat
     assert not spec.exists()
 
 
-def test_without_its_spec_the_driver_must_not_be_used(tmp_path):
+def test_the_ipam_driver_is_unusable_without_its_plugin_spec(tmp_path):
     (tmp_path / "docker").touch()
 
     assert not install_spec(tmp_path / "docker/plugins")

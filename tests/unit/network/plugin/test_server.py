@@ -98,7 +98,7 @@ async def engine(tmp_path: Path) -> AsyncIterator[Engine]:
     await plugin.close()
 
 
-async def test_engine_learns_that_it_is_a_network_driver(engine: Engine) -> None:
+async def test_the_plugin_announces_itself_as_a_network_driver(engine: Engine) -> None:
     assert await engine.post("Plugin.Activate", b"") == {"Implements": ["NetworkDriver"]}
     assert (await engine.post("NetworkDriver.GetCapabilities", b""))["Scope"] == "local"
 
@@ -126,7 +126,7 @@ async def test_create_endpoint_returns_the_mac_address_unless_the_engine_supplie
     assert engine.host.calls[0] == ("attach", "n1", "e1", "10.9.1.5/24", {"swarmlet.task": "t1"})
 
 
-async def test_another_hardware_address_which_no_node_would_send_to_is_refused(engine: Engine) -> None:
+async def test_a_mac_address_that_differs_from_the_derived_one_is_refused(engine: Engine) -> None:
     chosen = {**ENDPOINT, "Interface": {"Address": "10.9.1.5/24", "MacAddress": "02:42:00:00:00:01"}}
 
     response = await engine.call("NetworkDriver.CreateEndpoint", chosen)
@@ -145,9 +145,7 @@ async def test_an_endpoint_may_have_an_ipv6_address_too(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("address", ["10.9.1.5/24", "fd00::1/129", "x", {"a": 1}])
-async def test_an_endpoint_with_something_else_for_its_ipv6_address_is_refused(
-    engine: Engine, address: object
-) -> None:
+async def test_an_endpoint_with_an_invalid_ipv6_address_is_refused(engine: Engine, address: object) -> None:
     interface = {"Address": "10.9.1.5/24", "AddressIPv6": address}
 
     assert "Err" in await engine.call("NetworkDriver.CreateEndpoint", {**ENDPOINT, "Interface": interface})
@@ -238,7 +236,7 @@ async def test_a_socket_that_was_removed_is_made_again(tmp_path: Path) -> None:
     await plugin.close()
 
 
-async def test_a_successor_takes_the_socket_over(tmp_path: Path) -> None:
+async def test_a_new_daemon_takes_over_the_plugin_socket(tmp_path: Path) -> None:
     first, second = (DockerPlugin(Host(), name="swarmlet", directory=tmp_path) for _ in range(2))
     await first.start()
     await first.close()
@@ -277,7 +275,7 @@ async def test_the_daemon_chooses_an_address_unless_the_engine_names_one(
     assert ipam.host.calls == [("released", "abc", own)]
 
 
-async def test_the_ipam_driver_names_its_errors_as_the_engine_expects(ipam: Engine) -> None:
+async def test_the_ipam_driver_returns_errors_in_the_format_that_the_engine_expects(ipam: Engine) -> None:
     foreign = await ipam.call("IpamDriver.RequestPool", {"Pool": "10.9.1.0/24", "Options": None})
     failed = await ipam.call("IpamDriver.RequestAddress", {"PoolID": "other/10.9.1.0/24"})
 
@@ -285,7 +283,7 @@ async def test_the_ipam_driver_names_its_errors_as_the_engine_expects(ipam: Engi
     assert failed == {"Error": "swarmlet: disk full"}
 
 
-async def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+async def test_a_directory_that_cannot_be_created_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
 
     with pytest.raises(FailedPrecondition, match=r"cannot serve the engine's plugins in .*file/plugins"):

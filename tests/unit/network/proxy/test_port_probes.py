@@ -52,7 +52,7 @@ async def test_a_port_probe_fails_if_another_program_has_bound_the_port() -> Non
 
 
 @pytest.mark.parametrize(("host", "family"), [(HOST, socket.AF_INET), ("::1", socket.AF_INET6)])
-async def test_a_udp_server_is_sent_nothing(host: str, family: socket.AddressFamily) -> None:
+async def test_the_port_probe_sends_nothing_to_a_udp_server(host: str, family: socket.AddressFamily) -> None:
     with socket.socket(family, socket.SOCK_DGRAM) as task:
         task.bind((host, 0))
         number = task.getsockname()[1]
@@ -103,7 +103,7 @@ def test_a_port_that_works_only_after_a_repair_is_reported_as_failed_until_then(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
-def test_an_address_that_can_only_be_bound_is_not_the_hosts():
+def test_an_address_that_is_merely_bindable_does_not_count_as_local():
     def check():
         with IPRoute() as kernel:
             kernel.link("set", index=1, state="up")

@@ -128,7 +128,7 @@ async def test_a_task_keeps_its_relay_while_an_update_changes_the_target(relays,
     assert await answer_at(address.port) == b"task"
 
 
-async def test_a_client_that_is_no_node_gets_no_connection_to_the_task(relays, server, monkeypatch):
+async def test_a_relay_refuses_clients_that_are_not_nodes(relays, server, monkeypatch):
     monkeypatch.setattr(EndpointTable, "may_be_node", lambda _table, _address: False)
     await relays.apply(a_table(server.port, nodes_without_overlays=PROCESS_NODES))
     address = await add(relays, server.port)
@@ -179,13 +179,15 @@ async def test_a_restarted_daemon_gives_each_task_the_port_that_was_reported(rel
         assert [await add(successor, 80, task)] == task.status.endpoint_addresses
 
 
-async def test_a_port_that_a_program_has_is_passed_over(server):
+async def test_a_port_in_use_by_another_program_is_skipped(server):
     relays = Relays(range(server.port, server.port + 1), HOST, ADVERTISED)
 
     assert (await add(relays, 80)).port > server.port
 
 
-async def test_a_range_beyond_the_relay_ports_searches_them_once_and_lets_the_loop_run(relays, monkeypatch):
+async def test_a_range_larger_than_the_relay_ports_is_searched_once_without_blocking_the_loop(
+    relays, monkeypatch
+):
     attempts, ticks = [], []
 
     def can_bind(_host, port):

@@ -115,7 +115,7 @@ async def test_connection_waits_for_the_first_endpoint(proxy: PortProxy) -> None
     await server.kill()
 
 
-async def test_a_refused_endpoint_is_passed_over(proxy: PortProxy) -> None:
+async def test_an_endpoint_that_refuses_connections_is_skipped(proxy: PortProxy) -> None:
     port = free_port()
     alive = await Server("alive").start()
     dead = await Server("dead").start()
@@ -141,7 +141,7 @@ async def test_client_is_reset_if_no_backend_appears_in_time(
             await reader.read()
 
 
-async def test_a_reset_by_a_task_reaches_the_client_after_what_was_answered(proxy: PortProxy) -> None:
+async def test_a_reset_by_a_task_reaches_the_client_after_the_data_already_sent(proxy: PortProxy) -> None:
     async def answer_half(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"half")
         await reader.readexactly(4)
@@ -283,7 +283,7 @@ async def test_half_closed_connections_stay_half_closed(proxy: PortProxy) -> Non
 
 
 @pytest.mark.integration
-async def test_a_slow_reader_stops_the_sender(proxy: PortProxy) -> None:
+async def test_a_slow_reader_applies_backpressure_to_the_sender(proxy: PortProxy) -> None:
     port = free_port()
     sent = 0
 
@@ -422,7 +422,7 @@ async def test_a_listener_that_is_cancelled_before_it_is_ready_is_closed() -> No
     listener.close()
 
 
-async def test_a_port_on_one_address_is_listened_on_there_alone() -> None:
+async def test_a_port_bound_to_one_address_listens_only_there() -> None:
     port = free_port()
     server = await Server("web").start()
     everywhere, elsewhere = PortProxy("0.0.0.0"), PortProxy("127.0.0.2")
@@ -520,7 +520,7 @@ async def _answer_after_eof(reader: asyncio.StreamReader, writer: asyncio.Stream
 
 
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
-async def test_a_node_that_listens_everywhere_publishes_on_ipv6_while_the_swarm_does() -> None:
+async def test_a_node_on_the_wildcard_address_publishes_on_ipv6_while_the_swarm_enables_it() -> None:
     server, number, proxy = await Server("task").start(), free_port(), PortProxy("0.0.0.0")
     ports = [pb.PortConfig(published_port=number, target_port=80)]
     services = [pb.ServiceEndpoints(ports=ports, endpoints=[server.endpoint()])]

@@ -65,7 +65,7 @@ async def test_a_program_may_listen_on_the_hosts_port_itself(advertised: str) ->
     await server.kill()
 
 
-async def test_a_port_without_a_number_gets_one() -> None:
+async def test_a_port_without_a_published_number_is_assigned_one() -> None:
     server = await Server("task").start()
     proxy = TaskPorts(HOST, HOST)
 

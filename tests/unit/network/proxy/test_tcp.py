@@ -16,7 +16,7 @@ from swarmlet.network.proxy.tcp import REPLAY_BYTES_MAX, ClientConnection, is_re
 
 
 @pytest.mark.parametrize("method", [b"GET", b"HEAD", b"OPTIONS"])
-def test_a_complete_head_of_a_safe_method_may_be_repeated(method: bytes) -> None:
+def test_a_complete_request_head_with_a_safe_method_is_replayable(method: bytes) -> None:
     assert is_replayable(method + b" /path?q HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n")
 
 

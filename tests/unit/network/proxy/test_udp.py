@@ -15,7 +15,7 @@ from swarmlet.network.proxy.udp import Address, UdpForwarder
 from tests.unit.network.servers import HOST, TIMEOUT_SECONDS
 
 
-async def test_a_datagram_that_a_task_refuses_is_answered_by_another() -> None:
+async def test_a_datagram_refused_by_one_task_is_answered_by_another_task() -> None:
     loop = asyncio.get_running_loop()
     with socket.socket(type=socket.SOCK_DGRAM) as task, socket.socket(type=socket.SOCK_DGRAM) as client:
         for each in (task, client):
@@ -37,7 +37,7 @@ async def test_a_datagram_that_a_task_refuses_is_answered_by_another() -> None:
 
 
 @pytest.mark.parametrize("listening", ["0.0.0.0", "::"])
-async def test_the_answer_comes_from_the_address_that_was_asked(listening: str) -> None:
+async def test_a_reply_comes_from_the_address_that_the_client_sent_to(listening: str) -> None:
     loop = asyncio.get_running_loop()
     with socket.socket(type=socket.SOCK_DGRAM) as task, socket.socket(type=socket.SOCK_DGRAM) as client:
         for each in (task, client):
@@ -57,7 +57,9 @@ async def test_the_answer_comes_from_the_address_that_was_asked(listening: str) 
         forwarder.close()
 
 
-async def test_a_new_client_is_served_however_many_there_were_before(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_client_is_served_regardless_of_the_number_of_earlier_clients(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(udp, "CLIENTS_MAX", 2)
     loop = asyncio.get_running_loop()
     with socket.socket(type=socket.SOCK_DGRAM) as task:
