@@ -24,14 +24,14 @@ def test_the_scale_benchmark_creates_and_changes_services(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_no_snapshot_makes_the_managers_elect_a_leader(tmp_path: Path) -> None:
+def test_raft_snapshots_cause_no_leader_election(tmp_path: Path) -> None:
     """Taken by all at once, sent to a new manager, and taken up by one that was away."""
     measured = figures(tmp_path, "state50", "--bytes", str(1 << 20))
 
     assert measured["elections meanwhile"] == 0
 
 
-def test_a_benchmark_names_its_missing_peers_and_measures_the_rest(tmp_path: Path) -> None:
+def test_a_benchmark_lists_missing_comparison_tools_and_measures_the_rest(tmp_path: Path) -> None:
     found = tmp_path / "figures.json"
     command = [sys.executable, "-m", "benchmarks.commands", "--rounds", "1", "--json", str(found)]
     sleep = shutil.which("sleep")

@@ -108,7 +108,7 @@ def tidy(pages_lab: Commands) -> Iterator[Commands]:
 
 
 @pytest.mark.parametrize("page", RUN_IN_SHARED_LAB, ids=lambda page: f"{page.parent.name}/{page.stem}")
-def test_commands_of_a_page_work(page: Path, tidy: Commands, tmp_path: Path) -> None:
+def test_the_commands_on_each_documentation_page_work(page: Path, tidy: Commands, tmp_path: Path) -> None:
     read(script_of(page), tmp_path, {"SWARMLET_HOST": tidy.host})
 
 
@@ -121,7 +121,9 @@ def test_the_tour_works(short_tmp: Path) -> None:
         cluster.clear(lab)
 
 
-def test_the_steps_by_hand_make_three_daemons_a_swarm(daemons: Daemons, tmp_path: Path) -> None:
+def test_the_documented_manual_steps_join_three_daemons_into_a_swarm(
+    daemons: Daemons, tmp_path: Path
+) -> None:
     *_, init, join = (block for block in blocks(INSTALL) if "swarmlet swarm " in block.commands)
     first, *others = daemons.nodes
 

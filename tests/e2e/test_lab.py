@@ -32,7 +32,7 @@ def test_a_lab_that_is_up_has_all_nodes_ready_and_one_leader(shared_lab: Command
         assert sorted(row["ManagerStatus"] for row in rows) == ["Leader", "Reachable", "Reachable"]
 
 
-def test_status_names_what_a_client_needs(shared_lab: Commands) -> None:
+def test_lab_status_shows_the_connection_details_for_clients(shared_lab: Commands) -> None:
     for node in shared_lab.status().values():
         assert node["host"].startswith("unix:///")
         assert node["address"].startswith("127.")
@@ -109,7 +109,7 @@ def test_a_second_lab_in_the_same_directory_is_refused(shared_lab: Commands) -> 
     assert len(shared_lab.status()) == 3
 
 
-def test_an_unknown_node_is_answered_with_the_known_ones(shared_lab: Commands) -> None:
+def test_the_error_for_an_unknown_node_lists_the_existing_nodes(shared_lab: Commands) -> None:
     for command in ("kill", "pause", "start", "logs"):
         assert "manager1, manager2, manager3" in shared_lab.lab(command, "manager9", fails=True)
 
@@ -125,7 +125,7 @@ def test_commands_without_a_lab_say_how_to_make_one(short_tmp: Path) -> None:
         assert "lab up" in nowhere.lab(*command, fails=True)
 
 
-def test_a_lab_in_a_directory_of_somebody_elses_files_is_refused(short_tmp: Path) -> None:
+def test_a_lab_in_a_directory_with_unrelated_files_is_refused(short_tmp: Path) -> None:
     (short_tmp / "notes.txt").write_text("mine")
 
     output = Commands(short_tmp).lab("up", fails=True)
@@ -149,7 +149,7 @@ def test_two_labs_run_at_once_on_different_addresses(shared_lab: Commands) -> No
 
 
 @pytest.mark.parametrize("moment", ["written", "started", "initialised"])
-def test_down_clears_what_a_killed_up_left(short_tmp: Path, moment: str) -> None:
+def test_lab_down_cleans_up_after_a_killed_lab_up(short_tmp: Path, moment: str) -> None:
     commands = Commands(short_tmp / "lab")
     up = subprocess.Popen(
         [
@@ -212,7 +212,7 @@ def test_a_paused_node_is_down_and_comes_back(lab: Commands) -> None:
 
 
 @pytest.mark.root
-def test_a_cut_node_is_down_and_comes_back(lab: Commands) -> None:
+def test_a_partitioned_node_is_marked_down_and_recovers(lab: Commands) -> None:
     if os.geteuid() != 0:
         pytest.skip("cutting needs root")
     leader = lab.leader()
@@ -231,7 +231,7 @@ def test_a_cut_node_is_down_and_comes_back(lab: Commands) -> None:
     assert partitions.cut_nodes(layout.lab_id(lab.directory)) == frozenset()
 
 
-def test_cutting_without_root_says_that_it_needs_it(shared_lab: Commands) -> None:
+def test_lab_cut_without_root_reports_that_it_needs_root(shared_lab: Commands) -> None:
     if os.geteuid() == 0:
         pytest.skip("this user can cut")
 
@@ -250,7 +250,7 @@ def test_power_loss_also_kills_the_nodes_tasks(lab: Commands) -> None:
     assert lab.status()[victim]["state"] == "killed"
 
 
-def test_env_names_a_manager_that_lives(lab: Commands) -> None:
+def test_lab_env_points_to_a_running_manager(lab: Commands) -> None:
     first = lab.lab("env")
     lab.lab("kill", "manager1")
 
@@ -270,7 +270,7 @@ def test_status_works_while_everything_is_dead(lab: Commands) -> None:
 SAVING = "trap 'echo saved >>$0; exit 1' TERM; echo started >>$0; sleep 600 & wait"
 
 
-def test_a_stopped_lab_starts_with_its_services_and_so_does_one_after_a_reboot(short_tmp: Path) -> None:
+def test_a_lab_starts_with_its_services_after_a_stop_or_a_reboot(short_tmp: Path) -> None:
     with running_lab("--managers", "3") as lab:
         log = short_tmp / "log"
         lab.create("db", "db", "sh", "-c", SAVING, str(log))
@@ -296,7 +296,7 @@ def test_a_stopped_lab_starts_with_its_services_and_so_does_one_after_a_reboot(s
             cluster.end_processes(lab.directory)
 
 
-def test_start_without_a_name_starts_what_is_missing(lab: Commands) -> None:
+def test_start_without_a_name_starts_all_nodes_that_are_not_running(lab: Commands) -> None:
     lab.lab("kill", "manager2")
 
     lab.lab("start")

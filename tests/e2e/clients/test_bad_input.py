@@ -51,7 +51,7 @@ def test_a_token_of_another_cluster_is_refused_before_it_is_sent(daemons: Daemon
     assert len(first.rows("node", "ls")) == 1
 
 
-def test_a_worker_token_makes_a_worker_that_manages_nothing(daemons: Daemons) -> None:
+def test_a_worker_token_joins_a_worker_that_cannot_manage_the_swarm(daemons: Daemons) -> None:
     first, second = daemons.ready("manager1"), daemons.ready("manager2")
     worker, _, address = init(first)
 
@@ -79,7 +79,7 @@ def test_a_join_with_a_malformed_token_is_refused(daemons: Daemons) -> None:
     assert "token" in output
 
 
-def test_a_join_to_an_address_that_does_not_answer_says_so_and_leaves_the_node_free(daemons: Daemons) -> None:
+def test_a_join_to_an_unreachable_address_fails_and_the_node_can_still_init(daemons: Daemons) -> None:
     first, second = daemons.ready("manager1"), daemons.ready("manager2")
     _, manager, _ = init(first)
     nobody = f"{daemons.nodes['manager3'].address}:2377"
@@ -100,7 +100,7 @@ def test_a_node_joins_only_one_swarm(daemons: Daemons) -> None:
     )
 
 
-def test_commands_of_a_swarm_outside_of_one_say_what_to_do(daemons: Daemons) -> None:
+def test_swarm_commands_outside_a_swarm_print_a_remedy(daemons: Daemons) -> None:
     commands = daemons.ready("manager1")
 
     output = commands.swarmlet("service", "ls", fails=True)
@@ -156,7 +156,7 @@ def test_init_reports_a_cluster_port_in_use_and_can_be_retried(daemons: Daemons)
     commands.swarmlet("swarm", "init")
 
 
-def test_a_damaged_membership_file_stops_the_daemon_with_its_name(daemons: Daemons) -> None:
+def test_a_damaged_membership_file_stops_the_daemon_with_an_error_that_names_it(daemons: Daemons) -> None:
     path = daemons.nodes["manager1"].state_dir / "node.json"
     path.parent.mkdir(parents=True)
     path.write_text('{"node_id": ')
@@ -195,7 +195,7 @@ def test_the_next_command_reports_that_a_full_disk_stopped_the_manager(daemons: 
         disk.remove()
 
 
-def test_a_damaged_log_stops_the_daemon_loudly(daemons: Daemons) -> None:
+def test_a_damaged_raft_log_stops_the_daemon_with_an_error(daemons: Daemons) -> None:
     commands = daemons.ready("manager1")
     init(commands)
     commands.create("kept")
@@ -216,7 +216,7 @@ def test_a_damaged_log_stops_the_daemon_loudly(daemons: Daemons) -> None:
     assert "Traceback" not in output
 
 
-def test_a_state_directory_that_cannot_be_written_is_named(daemons: Daemons) -> None:
+def test_an_unwritable_state_directory_is_named_in_the_error(daemons: Daemons) -> None:
     daemons.nodes["manager1"].directory.mkdir()
     daemons.nodes["manager1"].state_dir.write_text("a file")
 
@@ -227,7 +227,7 @@ def test_a_state_directory_that_cannot_be_written_is_named(daemons: Daemons) -> 
     assert str(daemons.nodes["manager1"].state_dir) in output
 
 
-def test_a_command_without_a_daemon_says_that_there_is_none(daemons: Daemons) -> None:
+def test_a_command_reports_that_no_daemon_is_running(daemons: Daemons) -> None:
     commands = Commands(daemons.directory, host=daemons.nodes["manager1"].host)
 
     assert "Is the swarmlet daemon running" in commands.swarmlet("node", "ls", fails=True)

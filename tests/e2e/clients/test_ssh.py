@@ -45,7 +45,7 @@ def user():
                 user.disconnect()
 
 
-def test_commands_share_one_login_and_print_what_they_print_on_the_manager(user):
+def test_commands_share_one_ssh_login_and_print_the_same_output_as_on_the_manager(user):
     before = user.logins()
 
     listings = (("service", "ls"), ("node", "ls"), ("--stale", "service", "inspect", "web"))
@@ -138,7 +138,7 @@ def test_the_dashboard_gets_a_tunnel_that_ends_with_the_command(user):
         socket.create_connection(("127.0.0.1", port))
 
 
-def test_a_server_without_forwarding_serves_all_but_the_tunnel(user):
+def test_an_ssh_server_without_forwarding_supports_everything_but_the_tunnel(user):
     with user.other_server("strict", "DisableForwarding yes") as port:
         assert "web" in user.swarmlet("-H", user.url(port=port), "service", "ls")
         assert "AllowTcpForwarding" in user.swarmlet("-H", user.url(port=port), "dashboard", status=1)
@@ -183,7 +183,7 @@ def test_a_slow_manager_is_waited_for_when_only_a_worker_is_faster(user):
         assert "web" in user.swarmlet("-H", urls_of(slow, fast), "service", "ls")
 
 
-def test_a_context_learns_a_new_manager_without_trusting_its_key_and_forgets_it(user):
+def test_a_context_learns_a_new_manager_without_trusting_its_key_and_later_drops_it(user):
     def hosts():
         user.swarmlet("--context", "learner", "info")
         return (
@@ -230,7 +230,7 @@ def test_the_tunnel_keeps_its_port_and_continues_with_another_host(user):
 
 
 @pytest.mark.slow
-def test_ssh_asks_at_the_terminal_for_a_host_that_answers_after_a_silent_one(user):
+def test_ssh_prompts_at_the_terminal_for_a_host_that_is_tried_after_an_unresponsive_one(user):
     ours, theirs = pty.openpty()
     with user.link_to("manager1") as silent, user.link_to("manager1", is_trusted=False) as unknown:
         silent.is_silent = True
@@ -273,7 +273,7 @@ def test_an_unknown_host_key_is_explained(user):
             assert "Host key verification failed" in refusal and f'Run "ssh -p {port} ' in refusal
 
 
-def test_a_host_whose_version_has_no_relay_is_reached_too(user):
+def test_a_host_whose_version_has_no_relay_command_is_still_reachable(user):
     with user.other_server("old") as port:
         program = user.directory / "old/swarmlet"
         program.write_text('#!/bin/sh\necho "swarmlet: unknown command: swarmlet $*" >&2\nexit 1\n')

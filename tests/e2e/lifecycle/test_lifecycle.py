@@ -40,7 +40,7 @@ async def test_a_manager_that_listens_on_all_addresses_is_joined_in_either_famil
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_random_changes_of_the_members_keep_the_quorum(seed):
+async def test_random_membership_changes_keep_the_quorum(seed):
     log = []
     try:
         await play(seed, log)

@@ -73,7 +73,7 @@ def test_a_killed_manager_restarts_locked_and_keeps_its_tasks_when_unlocked(daem
     assert not [text for text in hidden if text.encode() in reported]
 
 
-def test_a_reset_manager_gives_up_an_unlock_key_that_the_others_have_lost(daemons: Daemons) -> None:
+def test_a_reset_manager_drops_an_unlock_key_that_the_other_managers_have_lost(daemons: Daemons) -> None:
     first, second, third = (daemons.ready(name) for name in ("manager1", "manager2", "manager3"))
     first.swarmlet("swarm", "init", "--autolock")
     token = first.swarmlet("swarm", "join-token", "-q", "manager").strip()
@@ -170,7 +170,9 @@ def test_a_locked_manager_can_leave_with_force_without_the_key(daemons: Daemons)
     node.swarmlet("swarm", "init")
 
 
-def test_a_backup_is_opened_by_the_unlock_key_of_its_day(daemons: Daemons, tmp_path: Path) -> None:
+def test_a_backup_opens_with_the_unlock_key_from_the_time_it_was_taken(
+    daemons: Daemons, tmp_path: Path
+) -> None:
     node = daemons.ready("manager1")
     node.swarmlet("swarm", "init", "--autolock")
     node.swarmlet("service", "create", "-d", "--replicas", "0", "--name", NAME, "none", "true")

@@ -157,7 +157,7 @@ def test_locked_managers_that_were_off_for_400_days_need_only_the_key(hosts):
 
 @slow
 @pytest.mark.parametrize("names", [MANAGERS, WITH_WORKERS], ids=["managers", "workers"])
-def test_a_swarm_of_the_last_release_comes_back_with_this_one(hosts, names, tmp_path):
+def test_an_expired_swarm_of_the_last_release_recovers_with_the_current_release(hosts, names, tmp_path):
     sources.extract("c7be2a5a", tmp_path / "released", "swarmlet")
     before = members(serving(hosts, names, build=tmp_path / "released"))
 
@@ -242,7 +242,7 @@ def test_a_manager_whose_certificate_expired_rejoins_unless_it_was_removed(hosts
 
 
 @slow
-def test_removed_and_foreign_nodes_and_old_disks_stay_out_of_a_swarm_that_is_back(hosts, tmp_path):
+def test_removed_and_foreign_nodes_and_old_disks_cannot_join_a_recovered_swarm(hosts, tmp_path):
     first = hosts.form(WITH_WORKERS)
     state = hosts.nodes["worker1"].state_dir / "certificates"
     shutil.copytree(state, tmp_path / "old")
@@ -303,7 +303,7 @@ def test_an_expired_certificate_allows_nothing_but_its_renewal(hosts):
 @pytest.mark.parametrize(
     ("names", "behind"), [(MANAGERS, 2 * HOUR), (WITH_WORKERS, DAY)], ids=["hours", "day"]
 )
-def test_a_node_whose_clock_is_behind_takes_part(hosts, names, behind):
+def test_a_node_whose_clock_is_behind_still_rejoins_the_swarm(hosts, names, behind):
     serving(hosts, names)
     hosts.power_off(names[2])
     restart(hosts, names[:2], 20 * DAY)
@@ -367,7 +367,7 @@ def test_a_worker_renews_over_its_session_when_no_handshake_could_succeed(hosts)
 
 
 @slow
-def test_a_manager_that_boots_in_1970_signs_nothing_and_names_its_clock(hosts):
+def test_a_manager_that_boots_in_1970_signs_nothing_and_reports_its_clock(hosts):
     serving(hosts, ["manager1"])
     hosts.power_off("manager1")
     hosts.set_year_1970("manager1")

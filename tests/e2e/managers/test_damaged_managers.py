@@ -63,7 +63,7 @@ def follow_advice(node: Commands, output: str, flag: str) -> str:
     return node.swarmlet(*shlex.split(command))
 
 
-def test_an_only_manager_that_lost_writes_starts_only_after_force_new_cluster(daemons: Daemons) -> None:
+def test_a_sole_manager_that_lost_writes_starts_only_after_force_new_cluster(daemons: Daemons) -> None:
     (node,) = swarm_of(daemons, 1)
     create_configs(node, "manager1", "c", 20)
     daemons.kill("manager1")
@@ -81,7 +81,7 @@ def test_an_only_manager_that_lost_writes_starts_only_after_force_new_cluster(da
     create_configs(node, "manager1", "later", 1)
 
 
-def test_an_only_manager_without_its_log_can_be_reset_and_restored(daemons: Daemons) -> None:
+def test_a_sole_manager_without_its_log_can_be_reset_and_restored(daemons: Daemons) -> None:
     (node,) = swarm_of(daemons, 1)
     create_configs(node, "manager1", "c", 1)
     backup = str(daemons.directory / "backup")
@@ -111,7 +111,7 @@ def test_a_manager_that_lost_writes_catches_up_and_votes_after_a_reset(daemons: 
     assert configs(second) == written
 
 
-def test_a_manager_whose_committed_writes_the_others_lost_stops_and_can_bring_them_back(
+def test_a_manager_stops_if_the_others_lost_committed_writes_and_can_restore_them(
     daemons: Daemons,
 ) -> None:
     first, second, _ = swarm_of(daemons, 3)
@@ -141,7 +141,7 @@ def test_a_manager_whose_committed_writes_the_others_lost_stops_and_can_bring_th
     first.until(lambda: "Is Manager: false" in second.swarmlet("system", "info"), "the other one a worker")
 
 
-def test_an_old_manager_that_returns_at_a_new_address_keeps_its_log_aside(daemons: Daemons) -> None:
+def test_an_old_manager_that_returns_at_a_new_address_sets_its_log_aside(daemons: Daemons) -> None:
     first, _ = swarm_of(daemons, 2)
     daemons.kill("manager2")
     first.swarmlet("swarm", "init", "--force-new-cluster")

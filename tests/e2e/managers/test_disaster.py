@@ -88,7 +88,7 @@ def test_old_managers_that_come_back_are_workers_of_the_new_cluster(disposable_l
 
 
 @pytest.mark.parametrize("other_is", ["lost", "well"])
-def test_a_new_manager_joins_the_cluster_of_one(daemons: Daemons, other_is: str) -> None:
+def test_a_new_manager_joins_a_forced_single_manager_cluster(daemons: Daemons, other_is: str) -> None:
     first = daemons.ready("manager1")
     first.swarmlet("swarm", "init")
     second, third = daemons.ready("manager2"), daemons.ready("manager3")
@@ -116,7 +116,7 @@ def test_a_new_manager_joins_the_cluster_of_one(daemons: Daemons, other_is: str)
     first.until(lambda: "agreed" in third.swarmlet("service", "ls"), "it on the new manager")
 
 
-def test_force_new_cluster_is_for_managers_of_a_swarm(daemons: Daemons) -> None:
+def test_force_new_cluster_is_accepted_only_on_a_manager(daemons: Daemons) -> None:
     outside = daemons.ready("manager1")
 
     output = outside.swarmlet("swarm", "init", "--force-new-cluster", fails=True)
@@ -171,7 +171,7 @@ def test_a_backup_taken_under_load_restores_all_and_old_managers_become_workers(
     )
 
 
-def test_a_backup_that_is_damaged_or_not_ours_leaves_the_node_as_it_was(
+def test_restoring_a_damaged_or_foreign_backup_leaves_the_node_unchanged(
     daemons: Daemons, secret: Path, tmp_path: Path
 ) -> None:
     node = daemons.ready("manager1")
@@ -201,7 +201,7 @@ def test_a_backup_that_is_damaged_or_not_ours_leaves_the_node_as_it_was(
     assert "already part of a swarm" in output
 
 
-def test_a_backup_goes_through_pipes(daemons: Daemons) -> None:
+def test_a_backup_can_be_written_to_and_restored_from_a_pipe(daemons: Daemons) -> None:
     node = daemons.ready("manager1")
     node.swarmlet("swarm", "init")
     node.swarmlet("config", "create", "kept", "-", stdin="text")

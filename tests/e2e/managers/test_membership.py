@@ -97,7 +97,7 @@ def test_concurrent_promotions_and_demotions_converge_to_the_desired_roles(group
     _until_managers(group, MANAGERS, ask="manager1")
 
 
-def test_a_demoted_manager_finds_out_although_all_managers_of_its_log_are_gone(group: Commands) -> None:
+def test_a_manager_learns_of_its_demotion_although_all_managers_in_its_log_are_gone(group: Commands) -> None:
     away, *others = MANAGERS
     group.lab("kill", away)
     group.until(lambda: _is_manager(group, others[0]), "a leader of the others")
@@ -131,7 +131,7 @@ def test_a_manager_can_leave_as_soon_as_it_has_been_demoted(group: Commands) -> 
     _join_again(group, leaving, ask)
 
 
-def test_a_lost_manager_is_demoted_and_removed_and_told_so_when_it_comes_back(group: Commands) -> None:
+def test_a_lost_manager_is_demoted_and_removed_and_notified_when_it_returns(group: Commands) -> None:
     lost = next(name for name in MANAGERS if name != group.leader())
     ask, other = (name for name in MANAGERS if name != lost)
     group.lab("kill", lost)
@@ -156,7 +156,7 @@ def test_a_lost_manager_is_demoted_and_removed_and_told_so_when_it_comes_back(gr
     _join_again(group, lost, ask)
 
 
-def test_a_manager_that_was_demoted_while_it_was_off_is_a_worker_wherever_it_comes_back(
+def test_a_manager_demoted_while_off_returns_as_a_worker_at_any_address(
     group: Commands,
 ) -> None:
     lost = next(name for name in MANAGERS if name != group.leader())
@@ -247,7 +247,7 @@ def test_an_unreachable_manager_fails_to_join_and_is_no_raft_member(
     assert _members(group, "manager1") == set(MANAGERS)
 
 
-def test_managers_that_move_are_found_again_also_when_only_one_stays(group: Commands) -> None:
+def test_managers_with_new_addresses_are_found_even_if_only_one_keeps_its_address(group: Commands) -> None:
     leader = group.leader()
     stays, moves = (name for name in MANAGERS if name != leader)
     network = _address(group, leader).rpartition(".")[0]
@@ -270,7 +270,7 @@ def test_managers_that_move_are_found_again_also_when_only_one_stays(group: Comm
     _until_managers(group, MANAGERS, ask=stays)
 
 
-def test_joiners_and_workers_are_told_of_a_lost_majority(group: Commands, daemons: Daemons) -> None:
+def test_joining_nodes_and_workers_are_notified_of_a_lost_quorum(group: Commands, daemons: Daemons) -> None:
     token = group.swarmlet("swarm", "join-token", "-q", "worker", node="manager1").strip()
     joiner = daemons.ready("manager1")
     group.lab("kill", "manager2", "manager3")

@@ -17,7 +17,7 @@ from tests.e2e.labs import SLEEPER, Commands
 NAMES = ("--format", "{{.Name}}")
 
 
-def test_what_was_written_is_read_at_once_on_every_manager(healthy_lab: Commands) -> None:
+def test_a_write_is_immediately_readable_on_every_manager(healthy_lab: Commands) -> None:
     for number, writer in enumerate(("manager1", "manager2", "manager3") * 2):
         name = f"fresh{number}"
         healthy_lab.swarmlet(
@@ -53,7 +53,7 @@ def test_a_partitioned_leader_serves_no_stale_reads(lab: Commands) -> None:
     assert "after29" in lab.swarmlet("service", "ls", *NAMES, node=leader).split()
 
 
-def test_without_a_majority_reads_say_who_is_missing_and_show_what_was_known_on_request(
+def test_without_quorum_reads_name_the_missing_managers_and_return_stale_data_on_request(
     lab: Commands,
 ) -> None:
     lab.create("known")

@@ -66,7 +66,9 @@ def test_slow_syncs_keep_the_leader_and_still_allow_a_failover(daemons: Daemons,
 
 
 @pytest.mark.slow
-def test_a_manager_of_0_4_takes_part(daemons: Daemons, tmp_path: Path) -> None:
+def test_a_manager_of_release_0_4_takes_part_in_a_swarm_with_slow_disks(
+    daemons: Daemons, tmp_path: Path
+) -> None:
     sources.extract(WITHOUT_ELECTION_TIMEOUT, tmp_path / "old", "swarmlet")
     # The old one creates the swarm, because it cannot join one that has a higher feature level.
     _, second, third = form_swarm(daemons, first_build=tmp_path / "old")

@@ -71,7 +71,7 @@ def test_acme_settings_and_certificates_outlive_dockers_update_and_a_restore(
     assert own.key_pem in Path(backup).read_bytes()
 
 
-def test_a_listen_address_takes_effect_and_outlives_the_daemon(
+def test_a_listen_address_takes_effect_and_survives_a_daemon_restart(
     daemons: Daemons, api: docker.APIClient
 ) -> None:
     first, second = (f"{daemons.nodes[name].address}:2477" for name in ("manager1", "manager2"))

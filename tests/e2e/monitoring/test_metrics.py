@@ -36,7 +36,7 @@ pytestmark = pytest.mark.skipif(
 Ask = Callable[..., Any]
 
 
-def test_a_real_prometheus_shows_every_metric_and_what_goes_wrong(daemons: Daemons) -> None:
+def test_a_real_prometheus_shows_every_metric_and_reflects_failures(daemons: Daemons) -> None:
     first, second, third = (node.address for node in daemons.nodes.values())
     with prometheus(daemons.directory, f"{third}:9090", [f"{first}:{PORT}", f"{second}:{PORT}"]) as ask:
         manager = daemons.ready("manager1", flags=("--metrics-addr", f"{first}:{PORT}"))
@@ -69,7 +69,7 @@ def test_a_real_prometheus_shows_every_metric_and_what_goes_wrong(daemons: Daemo
 @pytest.mark.engine
 @pytest.mark.root
 @pytest.mark.timeout(240)
-def test_a_real_prometheus_shows_what_the_kernel_counts(short_tmp: Path) -> None:
+def test_a_real_prometheus_shows_the_kernels_traffic_counters(short_tmp: Path) -> None:
     image = short_tmp / "image.tar"
     try:
         image.write_bytes(root_file_system())

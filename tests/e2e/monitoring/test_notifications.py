@@ -37,7 +37,9 @@ def receiver():
         server.shutdown()
 
 
-def test_a_problem_is_posted_once_and_resolved_by_the_next_leader(lab: Commands, receiver) -> None:
+def test_a_problem_is_posted_once_and_its_resolution_is_posted_by_the_next_leader(
+    lab: Commands, receiver
+) -> None:
     url, problems = receiver
 
     def statuses() -> list[str]:
@@ -113,7 +115,9 @@ def test_a_command_that_cannot_start_shows_its_password_in_no_error_event_or_pos
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "count"), [("kill", 2), ("kill", 3), ("pause", 2)])
-def test_the_next_leader_posts_the_time_without_a_majority(lab, receiver, fault, count) -> None:
+def test_the_next_leader_posts_a_notification_about_the_period_without_quorum(
+    lab, receiver, fault, count
+) -> None:
     url, problems = receiver
     managers = [name for name, node in lab.status().items() if node["role"] == "manager"]
     lab.swarmlet("swarm", "update", "--notify", url)

@@ -12,7 +12,7 @@ from tests.released import sources
 pytestmark = pytest.mark.timeout(240)
 
 
-def test_status_names_each_cause_once_and_never_says_that_all_is_well_in_doubt() -> None:
+def test_status_lists_each_cause_once_and_never_reports_health_when_uncertain() -> None:
     with running_lab("--managers", "3", "--workers", "1") as lab:
         leader = lab.leader()
         follower, victim = sorted({"manager1", "manager2", "manager3"} - {leader})
@@ -43,7 +43,7 @@ def test_status_names_each_cause_once_and_never_says_that_all_is_well_in_doubt()
         assert "no leader has confirmed it" in lab.swarmlet("status", fails=True)
 
 
-def test_a_daemon_of_0_5_is_named_as_too_old(daemons, tmp_path) -> None:
+def test_a_daemon_of_release_0_5_is_reported_as_too_old(daemons, tmp_path) -> None:
     sources.extract("260df056", tmp_path / "old", "swarmlet")
     commands = daemons.ready("manager1", build=tmp_path / "old")
     commands.swarmlet("swarm", "init")

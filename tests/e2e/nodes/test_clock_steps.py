@@ -108,7 +108,7 @@ def test_a_nightly_job_runs_once_although_the_clock_is_set_back(hosts: Hosts) ->
 
 
 @pytest.mark.slow
-def test_status_lists_a_clock_that_differs_until_it_is_set(hosts: Hosts) -> None:
+def test_status_lists_a_skewed_clock_until_it_is_corrected(hosts: Hosts) -> None:
     on = hosts.form(WITH_WORKERS)
 
     hosts.set_clock(timedelta(minutes=10), "worker2")
@@ -136,7 +136,7 @@ def test_a_manager_that_boots_in_1970_is_not_told_to_force_a_new_cluster(hosts: 
 
 
 @pytest.mark.slow
-def test_a_lone_manager_that_boots_in_1970_names_its_clock(hosts: Hosts) -> None:
+def test_a_sole_manager_that_boots_in_1970_reports_its_clock(hosts: Hosts) -> None:
     on = hosts.form([ALONE])
     hosts.power_off(ALONE)
 
@@ -150,7 +150,7 @@ def test_a_lone_manager_that_boots_in_1970_names_its_clock(hosts: Hosts) -> None
 
 
 @pytest.mark.slow
-def test_a_leader_that_is_a_year_ahead_is_named_on_all_managers(hosts: Hosts) -> None:
+def test_a_leader_whose_clock_is_a_year_ahead_is_reported_on_all_managers(hosts: Hosts) -> None:
     on = hosts.form(MANAGERS)
     listed = on.swarmlet("node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}").splitlines()
     leader = next(line.split()[0] for line in listed if "Leader" in line)

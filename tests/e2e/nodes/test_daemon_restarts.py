@@ -58,7 +58,7 @@ def test_a_daemon_that_does_not_come_back_is_down_after_its_grace_period(daemons
         ("running", signal.SIGUSR1, True),
     ],
 )
-async def test_systemd_or_the_signal_tells_a_shutdown_from_a_restart(
+async def test_a_shutdown_is_distinguished_from_a_restart_by_systemd_or_the_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str, number: signal.Signals, is_shutdown: bool
 ) -> None:
     (tmp_path / "systemctl").write_text(f'#!/bin/sh\n[ "$1" = is-system-running ] && echo {state}\nexit 1\n')

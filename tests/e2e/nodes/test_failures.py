@@ -63,7 +63,7 @@ def test_a_killed_daemon_adopts_its_tasks_when_it_is_started_again(lab: Commands
     lab.swarmlet("swarm", "update", "--dispatcher-heartbeat", "1s")
 
 
-def test_without_a_majority_nothing_is_acknowledged_and_tasks_run_on(lab: Commands) -> None:
+def test_without_quorum_no_write_is_acknowledged_and_tasks_keep_running(lab: Commands) -> None:
     lab.create("lasting", replicas=3)
     here = Lab.load(lab.directory)
     lab.lab("kill", "manager2", "manager3")

@@ -46,7 +46,7 @@ def of_managers(modules: Iterable[str]) -> list[str]:
     return sorted(name for name in modules if NOT_ON_WORKERS.match(name) and name not in SHARED)
 
 
-def test_what_a_worker_loads_for_containers_metrics_and_clients_has_no_code_of_managers() -> None:
+def test_a_workers_container_metrics_and_client_modules_import_no_manager_code() -> None:
     loaded = [
         "swarmlet.cli.daemon_commands",
         "swarmlet.cli.commands.service.group",

@@ -146,7 +146,7 @@ def test_the_root_is_rotated_under_load_without_losing_a_request_or_a_task(serve
         assert roots(served, name) == after
 
 
-def test_a_rotation_outlives_the_leader_that_began_it(served: Commands) -> None:
+def test_a_root_rotation_survives_the_loss_of_the_leader_that_began_it(served: Commands) -> None:
     before, tasks = trusted(served), task_ids(served)
     leader = served.leader()
     bystander = "worker1"
@@ -218,7 +218,7 @@ def test_a_rotation_to_a_custom_root_supersedes_the_running_rotation(
     assert task_ids(served) == tasks
 
 
-def test_a_removed_node_is_shut_out_at_once_and_told_why(served: Commands) -> None:
+def test_a_removed_node_is_rejected_immediately_with_the_reason(served: Commands) -> None:
     node_id = next(n["ID"] for n in served.rows("node", "ls") if n["Hostname"] == "worker1")
     here = Lab.load(served.directory)
     old = Identity.load(here.layout.node("worker1").state_dir / "certificates")
@@ -304,7 +304,7 @@ def leader_of(lab: Commands) -> str:
     return next(str(node["ID"]) for node in lab.rows("node", "ls") if node["ManagerStatus"] == "Leader")
 
 
-def test_a_swarm_is_made_under_the_users_own_root(daemons: Daemons, short_tmp: Path) -> None:
+def test_a_swarm_can_be_created_with_a_user_supplied_root_ca(daemons: Daemons, short_tmp: Path) -> None:
     key = ecdsa()
     certificate, key_file = short_tmp / "own.pem", short_tmp / "own.key"
     certificate.write_bytes(root_of(key))

@@ -20,7 +20,9 @@ async def join_without_daemons(address: str, token: str, count: int) -> list[str
 
 
 @pytest.mark.timeout(240)
-def test_sessions_change_to_the_stream_and_back_without_a_node_going_down(healthy_lab: Commands) -> None:
+def test_sessions_switch_from_grpc_to_the_stream_transport_and_back_with_no_node_going_down(
+    healthy_lab: Commands,
+) -> None:
     healthy_lab.create("stays", replicas=3)
     leader = healthy_lab.leader()
     tasks = {task["ID"] for task in healthy_lab.tasks("stays")}

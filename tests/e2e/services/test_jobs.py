@@ -19,7 +19,7 @@ def test_a_job_is_waited_for_and_run_again_by_force(healthy_lab: Commands) -> No
     assert len(healthy_lab.tasks("job", running=False)) == 6
 
 
-def test_a_job_that_fails_for_good_fails_the_command(healthy_lab: Commands) -> None:
+def test_a_permanently_failing_job_fails_the_command(healthy_lab: Commands) -> None:
     job = ("--mode", "global-job", "--restart-condition", "none", "none", "sh", "-c", "exit 3")
 
     output = healthy_lab.swarmlet("service", "create", "--name", "fails", *job, fails=True)
@@ -57,9 +57,7 @@ def test_a_job_continues_through_a_leader_failover_and_repeats_nothing(
     assert sorted(map(int, ledger.read_text().split())) == list(range(1, 13))
 
 
-def test_a_command_that_a_long_restart_delay_repeats_has_converged_once_it_has_succeeded(
-    healthy_lab, tmp_path
-):
+def test_a_periodic_task_with_a_long_restart_delay_converges_after_its_first_success(healthy_lab, tmp_path):
     runs, wait = tmp_path / "runs", "--wait-timeout=10s"
     healthy_lab.swarmlet(
         *("service", "create", "--no-resolve-image", "--name", "nightly", "--restart-delay", "24h", wait),

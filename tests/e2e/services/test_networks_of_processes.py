@@ -35,7 +35,7 @@ def test_diagnose_on_a_follower_explains_why_nodes_have_no_overlays(healthy_lab:
     assert output.endswith("checked: no problem found\n")
 
 
-def test_services_on_a_network_have_addresses_there_and_run_as_any_other(healthy_lab: Commands) -> None:
+def test_process_services_on_a_network_get_addresses_and_run_normally(healthy_lab: Commands) -> None:
     healthy_lab.swarmlet("network", "create", "--attachable", "--subnet", "10.77.0.0/24", "front")
     healthy_lab.create("fronted", "--network", "name=front,alias=db", *SLEEPER, replicas=2)
 

@@ -28,7 +28,7 @@ def running(commands: Commands, node: str, *words: str) -> Iterator[subprocess.P
         process.communicate()
 
 
-def test_commands_and_stats_reach_every_node_from_any(healthy_lab: Commands) -> None:
+def test_exec_and_stats_reach_every_node_from_any_node(healthy_lab: Commands) -> None:
     healthy_lab.create("operated", replicas=3)
     places = {task["Name"]: task["Node"] for task in healthy_lab.tasks("operated")}
 
@@ -44,7 +44,7 @@ def test_commands_and_stats_reach_every_node_from_any(healthy_lab: Commands) -> 
     assert all(int(row["PIDs"]) >= 1 for row in rows)
 
 
-def test_followed_logs_and_events_survive_the_leader(lab: Commands) -> None:
+def test_followed_logs_and_events_survive_the_loss_of_the_leader(lab: Commands) -> None:
     lab.create("counter", "none", "sh", "-c", COUNTER, replicas=3)
     leader = lab.leader()
     follower = next(each for each in lab.status() if each != leader)

@@ -42,7 +42,7 @@ def test_a_drained_node_loses_its_tasks_and_gets_some_again_when_it_is_back(heal
     assert successor.running_since.ToNanoseconds() < ended.status.timestamp.ToNanoseconds()
 
 
-def test_replicas_follow_the_load_up_and_down(healthy_lab: Commands, tmp_path: Path) -> None:
+def test_autoscaling_adds_and_removes_replicas_with_the_load(healthy_lab: Commands, tmp_path: Path) -> None:
     load = tmp_path / "load"
     work = f"while [ -e {load} ]; do :; done; exec sleep 3600"
     load.touch()

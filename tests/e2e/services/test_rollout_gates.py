@@ -69,7 +69,7 @@ def test_a_canary_is_held_shown_and_promoted(healthy_lab: Commands) -> None:
 
 
 @pytest.mark.skipif(not DOCKER, reason="needs the docker command line")
-def test_dockers_client_stops_at_the_hold_and_keeps_the_settings(
+def test_dockers_client_returns_at_a_canary_hold_and_keeps_the_rollout_settings(
     healthy_lab: Commands, tmp_path: Path
 ) -> None:
     gates = (

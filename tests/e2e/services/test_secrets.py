@@ -14,7 +14,7 @@ READER = (
 """Says which secret it has without telling it, and what its config says."""
 
 
-def test_a_secret_follows_its_updates_and_is_nowhere_but_in_the_memory_of_its_users_node(
+def test_a_secret_follows_updates_and_exists_only_in_memory_on_nodes_that_use_it(
     healthy_lab: Commands,
 ) -> None:
     old, new = canary.fresh(), canary.fresh()

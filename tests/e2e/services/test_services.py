@@ -130,7 +130,7 @@ async def test_a_rolling_update_under_load_fails_no_request(healthy_lab: Command
     assert all("version 2" in body for bodies in after for body in bodies)
 
 
-def test_an_update_takes_nothing_down_before_its_successor_is_prepared(healthy_lab: Commands) -> None:
+def test_an_update_stops_no_task_before_its_replacement_is_prepared(healthy_lab: Commands) -> None:
     healthy_lab.create(
         *("careful", "--publish", "mode=host,published=18088,target=80", "--update-order", "start-first"),
         *SLEEPER,
@@ -189,7 +189,7 @@ def test_service_commands_work_on_a_terminal_of_40_columns(healthy_lab: Commands
         assert "narrow" in shown or "converged" in shown
 
 
-def test_an_interrupted_rollback_is_waited_for_when_it_is_asked_for_again(healthy_lab: Commands) -> None:
+def test_repeating_an_interrupted_rollback_waits_for_it_to_finish(healthy_lab: Commands) -> None:
     def images():
         return sorted(task["Image"] for task in healthy_lab.tasks("again"))
 

@@ -46,7 +46,7 @@ def deploy(node, release, source=sources.ROOT):
 
 
 @pytest.mark.parametrize(("is_leader_old", "level"), [(True, 7), (False, FEATURE_LEVEL)])
-def test_clients_of_both_versions_deploy_in_turn(daemons, released, monkeypatch, is_leader_old, level):
+def test_old_and_new_clients_can_deploy_alternately(daemons, released, monkeypatch, is_leader_old, level):
     # Python looks into the current folder first.
     monkeypatch.chdir(daemons.directory)
     node = daemons.ready("manager1", build=released if is_leader_old else None)

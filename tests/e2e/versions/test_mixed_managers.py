@@ -10,7 +10,7 @@ CREATE = ("service", "create", "-d", "--no-resolve-image", "--replicas", "0")
 
 
 @pytest.mark.slow
-def test_old_followers_store_what_a_new_leader_admits_and_can_take_over(daemons, tmp_path, monkeypatch):
+def test_old_followers_store_what_a_new_leader_accepts_and_can_become_leader(daemons, tmp_path, monkeypatch):
     # Python looks into the current folder first.
     monkeypatch.chdir(daemons.directory)
     sources.extract("6be63cee", released := tmp_path / "released", "swarmlet")

@@ -27,7 +27,7 @@ def newer(tmp_path: Path) -> Path:
     return package.parent
 
 
-def test_an_older_version_leaves_a_newer_state_alone_and_says_why(daemons: Daemons, newer: Path) -> None:
+def test_an_older_version_refuses_a_newer_state_without_modifying_it(daemons: Daemons, newer: Path) -> None:
     commands = daemons.ready("manager1", build=newer)
     commands.swarmlet("swarm", "init")
     commands.create("kept")

@@ -26,7 +26,7 @@ two_releases_by_default = pytest.mark.parametrize(
 
 
 @every_release
-def test_state_directory_opens(daemons, release):
+def test_the_state_directory_of_a_released_version_opens(daemons, release):
     unpack(release / "state.tar.gz", daemons)
 
     node = daemons.ready("manager1")
@@ -46,7 +46,7 @@ def test_locked_state_directory_opens_with_its_unlock_key(daemons, release):
 
 
 @two_releases_by_default
-def test_backup_is_restored(daemons, release):
+def test_the_backup_of_a_released_version_is_restored(daemons, release):
     node = daemons.ready("manager1")
 
     node.swarmlet(

@@ -19,7 +19,7 @@ READER = {"volumes": [{**MOUNT, "read_only": True}]}
         ({}, {**READER, "x-swarmlet": {"backup": {"cron": "@daily", "command": "dump"}}}, True),
     ],
 )
-def test_note_is_only_for_data_that_nothing_saves(own, other, has_note):
+def test_the_backup_note_appears_only_for_data_without_a_backup(own, other, has_note):
     services = {"app": {"volumes": [MOUNT], **own}, "other": other}
 
     assert bool(backup_note(services, "app", MOUNT)) == has_note

@@ -16,7 +16,7 @@ def test_a_dockerfile_is_relative_to_its_context():
     assert file_of("https://git.example/shop.git#main") == "--file=ci/Dockerfile"
 
 
-def test_users_text_stays_within_its_argument():
+def test_user_text_cannot_escape_its_build_argument():
     build = {
         "context": "/src",
         "dockerfile_inline": "FROM scratch",

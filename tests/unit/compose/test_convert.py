@@ -9,7 +9,7 @@ from swarmlet.compose.yaml_loader import ComposeError
 from tests.unit.compose.compose_files import a_stack
 
 
-def test_a_service_is_created_after_those_that_must_be_healthy_first() -> None:
+def test_a_service_is_created_after_dependencies_that_must_be_healthy() -> None:
     stack = a_stack(
         """
         services:
@@ -120,7 +120,7 @@ def test_files_may_come_from_the_compose_file_or_the_environment() -> None:
     assert [(s.name, s.data) for s in stack.secrets] == [("shop_key", b"hid\xffden")]
 
 
-def test_an_address_before_a_port_is_where_it_is_published() -> None:
+def test_a_port_is_published_on_the_host_address_that_precedes_it() -> None:
     stack = a_stack("services: {web: {image: a, ports: ['127.0.0.1:80:80', '0.0.0.0:81:81', '[::]:82:82']}}")
 
     assert [port.host_ip for port in stack.services["web"].endpoint_spec.ports] == [
@@ -130,7 +130,7 @@ def test_an_address_before_a_port_is_where_it_is_published() -> None:
     ]
 
 
-def test_a_service_that_others_need_complete_runs_once() -> None:
+def test_a_service_that_others_require_to_complete_runs_once() -> None:
     stack = a_stack(
         """
         services:
@@ -158,7 +158,7 @@ def test_a_service_that_others_need_complete_runs_once() -> None:
     }
 
 
-def test_a_port_in_the_syntax_of_flags_keeps_its_mode() -> None:
+def test_a_port_in_flag_syntax_keeps_its_mode() -> None:
     stack = a_stack("services: {web: {image: a, ports: ['mode=host,published=81,target=80']}}")
 
     (port,) = stack.services["web"].endpoint_spec.ports
@@ -223,7 +223,7 @@ def needing(other: str, condition: str = "service_healthy") -> str:
         ("services: {}\nconfigs: {a: {environment: X}}", 'environment variable "X" is not set'),
     ],
 )
-def test_a_contradiction_is_told_with_its_place(text: str, message: str) -> None:
+def test_contradictory_keys_are_reported_with_their_location(text: str, message: str) -> None:
     with pytest.raises(ComposeError) as raised:
         a_stack(text)
 
@@ -232,7 +232,7 @@ def test_a_contradiction_is_told_with_its_place(text: str, message: str) -> None
 
 
 @pytest.mark.parametrize("setting", ["pids_limit: -1", "deploy: {resources: {limits: {pids: -1}}}"])
-def test_a_limit_of_minus_one_process_is_none(setting):
+def test_a_pids_limit_of_minus_one_means_unlimited(setting):
     stack = a_stack(f"services: {{web: {{image: a, {setting}}}}}")
 
     assert stack.services["web"].task_template.resources.limits.pids == 0

@@ -87,7 +87,7 @@ def test_an_exported_stack_converts_back_to_the_same_stack() -> None:
     assert again.networks == stack.networks
 
 
-def test_a_volume_for_each_task_is_described_under_a_name_that_a_file_may_have() -> None:
+def test_a_per_task_volume_is_exported_under_a_valid_compose_name() -> None:
     stack = converted("""
         services: {db: {image: a, volumes: [{type: volume, source: data, target: /data}]}}
         volumes: {data: {name: "data-{{.Task.Slot}}", driver_opts: {type: nfs}}}

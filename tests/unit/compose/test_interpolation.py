@@ -46,7 +46,7 @@ def test_every_form_of_variable_is_substituted(text: str, result: str) -> None:
         ("${NONE:?see $FULL}", "required variable NONE is missing a value: see value"),
     ],
 )
-def test_a_required_variable_that_is_missing_is_said(text: str, message: str) -> None:
+def test_a_missing_required_variable_is_reported(text: str, message: str) -> None:
     with pytest.raises(MissingVariable) as raised:
         substitute(text, Variables(KNOWN))
 
@@ -59,7 +59,7 @@ def test_a_brace_that_begins_no_variable_is_refused(text: str) -> None:
         substitute(text, Variables(KNOWN))
 
 
-def test_names_without_a_value_are_remembered_unless_there_is_a_default() -> None:
+def test_unset_variables_are_recorded_unless_they_have_a_default() -> None:
     variables = Variables(KNOWN)
 
     substitute("$ONE ${TWO} ${THREE:-3} $FULL $EMPTY", variables)
@@ -67,7 +67,7 @@ def test_names_without_a_value_are_remembered_unless_there_is_a_default() -> Non
     assert variables.missing == {"ONE", "TWO"}
 
 
-def test_a_value_that_cannot_be_read_is_not_printed() -> None:
+def test_an_unparsable_value_is_not_printed_in_the_error() -> None:
     with pytest.raises(ComposeError) as raised:
         a_project("services: {db: {image: a, environment: {PASSWORD: 'hid${!den'}}}")
 

@@ -77,7 +77,7 @@ def limit():
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-def test_a_hostile_file_is_refused_with_its_cause_in_two_seconds_and_a_gibibyte(name, tmp_path):
+def test_a_malicious_file_is_refused_with_its_cause_within_two_seconds_and_one_gibibyte(name, tmp_path):
     text, cause = HOSTILE[name]
     (tmp_path / "stack.yml").write_text(text())
     (tmp_path / "large.env").write_text(lines("A{n}=1", 5000))
@@ -93,7 +93,7 @@ def test_a_hostile_file_is_refused_with_its_cause_in_two_seconds_and_a_gibibyte(
     assert "Traceback" not in ended.stderr
 
 
-def test_a_large_honest_file_works():
+def test_a_large_legitimate_file_loads():
     more = {
         "turn": {"image": "a", "ports": ["49152-65535:49152-65535/udp"], "configs": ["page"]},
         "script": {"image": "a", "command": "x" * 500_000},

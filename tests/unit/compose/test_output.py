@@ -69,7 +69,7 @@ volumes: {data: {}}
 @example("yes")
 @example("1_0")
 @example("${A}$")
-def test_any_text_is_read_back(text: str) -> None:
+def test_any_text_survives_writing_and_reading_back(text: str) -> None:
     first = a_project("services: {web: {image: a}}").content
     content = {"services": {"web": {**first["services"]["web"], "environment": {"A": text or "x"}}}}
 

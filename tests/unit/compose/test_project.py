@@ -42,7 +42,7 @@ def test_a_later_file_adds_to_lists_and_mappings_and_replaces_the_rest() -> None
     assert web["deploy"] == {"replicas": 0, "placement": {"constraints": ["a == 1", "b == 1"]}}
 
 
-def test_a_later_file_replaces_what_it_tags_override_and_removes_what_it_tags_reset() -> None:
+def test_the_override_tag_replaces_and_the_reset_tag_removes_values_of_earlier_files() -> None:
     files = {"web.env": "FROM=file"}
     base = """
     services:
@@ -99,7 +99,7 @@ def test_tags_apply_to_what_a_service_extends_as_well() -> None:
     assert twice == {"image": "a", "ports": ports}
 
 
-def test_a_service_begins_with_what_it_extends() -> None:
+def test_a_service_inherits_the_settings_that_it_extends() -> None:
     shop = """
     services:
       web:
@@ -138,7 +138,7 @@ def test_a_service_begins_with_what_it_extends() -> None:
         ),
     ],
 )
-def test_what_cannot_be_extended_is_said(text: str, message: str) -> None:
+def test_an_invalid_extends_is_reported(text: str, message: str) -> None:
     with pytest.raises(ComposeError) as raised:
         a_project(f"services: {text}")
 
@@ -162,7 +162,7 @@ def test_variables_come_from_the_environment_and_then_from_dotenv() -> None:
     }
 
 
-def test_an_empty_variable_is_replaced_by_the_environments_as_in_docker_but_not_by_dotenvs() -> None:
+def test_an_empty_variable_is_filled_from_the_environment_as_in_docker_but_not_from_dotenv() -> None:
     text = "services: {web: {image: a, environment: {DEBUG: '', LEVEL: ''}}}"
 
     found = a_project(text, files={".env": "DEBUG=1\nLEVEL=1\n"}, LEVEL="2")
@@ -178,7 +178,7 @@ def test_an_env_file_may_be_missing_when_it_is_not_required() -> None:
         a_project(text % "true")
 
 
-def test_services_of_a_profile_are_there_when_it_is_asked_for() -> None:
+def test_services_of_a_profile_are_included_when_it_is_enabled() -> None:
     text = "services: {web: {image: a}, debug: {image: b, profiles: [dev, test]}}"
 
     assert [*a_project(text).section("services")] == ["web"]
@@ -196,7 +196,7 @@ def test_an_env_file_is_required_only_if_an_enabled_service_uses_it() -> None:
         a_project(text.replace("image: a", "extends: debug"), override)
 
 
-def test_what_a_stack_has_no_use_for_is_named_in_one_warning() -> None:
+def test_keys_that_a_stack_ignores_are_listed_in_one_warning() -> None:
     text = """
     x-note: ours
     services:
@@ -244,7 +244,7 @@ def test_what_a_stack_has_no_use_for_is_named_in_one_warning() -> None:
         ("image: '5${'", "invalid interpolation format for services.web.image: you may need to escape"),
     ],
 )
-def test_a_wrong_value_is_told_with_file_line_and_path(line: str, message: str) -> None:
+def test_an_invalid_value_is_reported_with_file_line_and_path(line: str, message: str) -> None:
     with pytest.raises(ComposeError) as raised:
         a_project(f"# a comment\nservices:\n  web:\n    {line}\n")
 
@@ -252,7 +252,7 @@ def test_a_wrong_value_is_told_with_file_line_and_path(line: str, message: str) 
     assert message in str(raised.value)
 
 
-def test_a_wrong_name_and_a_wrong_section_are_told() -> None:
+def test_an_invalid_name_and_an_invalid_section_are_reported() -> None:
     with pytest.raises(ComposeError, match=r"^stack.yml:2: services.a b is not a valid name"):
         a_project("services:\n  a b: {image: x}\n")
     with pytest.raises(ComposeError, match=r"^second.yml:1: networks must be a mapping"):

@@ -33,7 +33,7 @@ from swarmlet.compose.yaml_loader import ComposeError, parse
         ("9" * 5000, "9" * 5000),
     ],
 )
-def test_scalars_are_what_dockers_client_takes_them_for(text: str, value: object) -> None:
+def test_scalars_are_parsed_as_by_dockers_client(text: str, value: object) -> None:
     found = parse(f"key: {text}", "stack.yml").content["key"]
 
     assert found == value
@@ -77,7 +77,7 @@ c: [!reset 1, !override 2, !override '3']
         ('a:\n - "\\uD800"', "stack.yml:2: invalid Unicode character"),
     ],
 )
-def test_a_mistake_is_told_with_its_line(text: str, message: str) -> None:
+def test_a_yaml_error_is_reported_with_its_line(text: str, message: str) -> None:
     with pytest.raises(ComposeError) as raised:
         parse(text, "stack.yml")
 

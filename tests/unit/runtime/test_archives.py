@@ -43,7 +43,7 @@ def copy(tmp_path):
     return tmp_path / "volume" / "copy"
 
 
-async def test_copy_has_owners_modes_links_attributes_and_holes(original, copy):
+async def test_a_copy_preserves_owners_modes_links_attributes_and_sparse_holes(original, copy):
     await archives.unpack(archives.pack(original), copy)
 
     for name in (".", "shared", "file", "pipe", "holes"):
@@ -141,7 +141,7 @@ async def test_attributes_of_macos_are_skipped_with_a_warning(original, copy):
     assert os.getxattr(copy / "photo49", "user.note") == b"kept"
 
 
-async def test_a_write_that_fails_while_the_archive_still_comes_is_reported(tmp_path, monkeypatch):
+async def test_a_write_error_during_archive_streaming_is_reported(tmp_path, monkeypatch):
     source, target, programs = (tmp_path / name for name in ("source", "target", "programs"))
     for directory in (source, target, programs):
         directory.mkdir()

@@ -83,7 +83,7 @@ def test_mount_points_and_takeovers_do_not_follow_a_symlink_out_of_the_volume(vo
     assert sorted(path.name for path in (tmp_path / "host").rglob("*")) == ["b", "file"]
 
 
-def test_a_folder_that_a_task_has_removed_comes_back_only_with_a_change_in_it(volume):
+def test_a_folder_that_a_task_removed_is_restored_only_when_its_contents_change(volume):
     files = {"install/a/run": "1", "cache/.gitkeep": "", "theme": "1"}
     volume.lay(files)
     for name in ("install", "cache"):
@@ -111,7 +111,7 @@ def test_an_update_and_its_rollback_change_only_the_project_s_files(volume):
     assert not volume.report().conflicts
 
 
-def test_a_file_that_both_changed_keeps_the_task_s_version_until_that_is_removed(volume):
+def test_a_file_changed_by_both_task_and_project_keeps_the_tasks_version_until_removed(volume):
     volume.lay({"users": "seed", "db": "1", "gone": "1", "dropped": "1"})
     write(volume.data, {"users": "live", "db-wal": "rows", "dropped": "live"})
     (volume.data / "gone").unlink()
@@ -141,7 +141,7 @@ def test_a_new_generation_of_the_project_removes_only_files_that_git_tracked(vol
     assert not volume.report().kept
 
 
-def test_a_folder_that_a_task_has_replaced_by_a_link_is_named(volume):
+def test_a_folder_that_a_task_has_replaced_with_a_symlink_is_reported(volume):
     volume.lay({"theme/a.css": "1"})
     (volume.data / "theme").rename(volume.data / "theme-1")
     (volume.data / "theme").symlink_to("theme-1")
@@ -168,7 +168,7 @@ def test_stale_files_are_counted_and_named_when_a_directory_has_replaced_the_rec
     assert "a task's" in volume.files().values()
 
 
-def test_a_mounted_file_stays_the_one_that_running_tasks_write_to(volume):
+def test_a_mounted_file_is_not_replaced_while_running_tasks_write_to_it(volume):
     volume.lay({"config": "the first version"}, mounted_file="config")
     with (volume.data / "config").open("r+") as mounted:
         volume.lay({"config": "second"}, mounted_file="config")
@@ -194,7 +194,7 @@ def test_a_dropped_file_is_removed_once_no_container_has_a_mount_there(volume):
     assert not (volume.data / "app.conf").exists()
 
 
-def test_bytecode_modes_empty_folders_and_mount_points_are_no_data(volume):
+def test_bytecode_and_modes_and_empty_folders_and_mount_points_do_not_count_as_data(volume):
     volume.lay(FIRST, ["/app.conf"])
     write(volume.data, {"old/__pycache__/a.pyc": "x", "tmp/": "", "app.conf": ""})
     (volume.data / "theme").chmod(0o777)
@@ -205,7 +205,7 @@ def test_bytecode_modes_empty_folders_and_mount_points_are_no_data(volume):
     assert volume.report().is_written
 
 
-def test_a_restored_change_of_a_project_s_file_is_data(volume, tmp_path, monkeypatch):
+def test_a_project_file_with_restored_changes_counts_as_data(volume, tmp_path, monkeypatch):
     """A restore fills another volume, and later renames its directory over that of the unwritten folder."""
     monkeypatch.setattr(folder_files, "_CLOCK_TICK_NS", 0)
     filled = Volume(tmp_path / "filled")

@@ -71,7 +71,7 @@ def test_a_template_is_filled_in_for_the_task(text: str, wanted: str) -> None:
     assert filled_in(text) == wanted
 
 
-def test_secrets_may_be_templates_and_others_are_left_alone() -> None:
+def test_only_secrets_with_a_template_driver_are_rendered() -> None:
     made = a_secret("made", b"{{.Node.Hostname}}:\xff", templating=GOLANG)
 
     assert contents(made) == [b"host1:\xff", b"hush {{.Text}}\xff", b"beside"]
@@ -98,7 +98,7 @@ def test_template_errors_contain_no_secret_data(wrong: pb.Secret | pb.Config) ->
     assert "hush" not in str(raised.value)
 
 
-def test_secrets_that_a_process_would_find_at_one_place_are_rejected_with_the_reason() -> None:
+def test_secrets_with_the_same_target_path_are_rejected_with_the_reason() -> None:
     task = make_task()
     for target in ("/certs/a/tls.key", "/certs/b/tls.key"):
         task.spec.container_spec.secrets.add(secret_id=PLAIN.id, file=pb.FileTarget(name=target))

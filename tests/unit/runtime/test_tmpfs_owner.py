@@ -42,7 +42,7 @@ def test_a_daemon_keeps_the_secrets_of_its_node_id_and_removes_those_of_its_form
     assert now.exists()
 
 
-def test_a_daemon_without_a_swarm_has_no_files(state: Path) -> None:
+def test_a_daemon_without_a_swarm_removes_its_own_secret_files_but_not_those_of_others(state: Path) -> None:
     lost = _secret_of(an_id("lost"), state)
     others = _secret_of(an_id("others"), state.parent / "another")
 

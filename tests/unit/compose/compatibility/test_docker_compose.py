@@ -32,7 +32,7 @@ def test_dotenv_values_are_parsed_as_by_docker_compose(text, value):
     assert with_dotenv(text).section("services")["web"]["user"] == value
 
 
-def test_a_directory_of_windows_may_end_in_a_backslash():
+def test_a_windows_directory_may_end_in_a_backslash():
     assert with_dotenv("A='C:\\data\\'\nB='b'").section("services")["web"]["user"] == "C:\\data\\"
 
 
@@ -108,7 +108,7 @@ def test_an_extending_service_overrides_its_base(base, own, result):
 
 
 @pytest.mark.parametrize("key", ["web: {", "child: {extends: web, "])
-def test_merging_drops_no_address_of_a_port(key):
+def test_merging_files_keeps_every_host_address_of_a_port(key):
     base = "web: {image: a, ports: ['192.0.2.1:53:53', '192.0.2.2:53:53']}"
     later = key + "ports: ['80:80']}"
     texts = [f"{base}, {later}"] if "extends" in key else [base, later]

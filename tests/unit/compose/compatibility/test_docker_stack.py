@@ -62,7 +62,9 @@ def ours(stack: Path) -> Project:
 
 
 @pytest.mark.integration
-def test_the_same_objects_are_created(stack: Path, recorder: Recorder, tmp_path: Path) -> None:
+def test_a_stack_creates_the_same_objects_as_with_docker(
+    stack: Path, recorder: Recorder, tmp_path: Path
+) -> None:
     ask_docker(stack, "deploy", "--resolve-image", "never", "shop", socket=tmp_path / "d.sock")
 
     made = convert(ours(stack), "shop")
@@ -79,7 +81,7 @@ def test_the_same_objects_are_created(stack: Path, recorder: Recorder, tmp_path:
     ]
 
 
-def test_docker_takes_files_with_what_only_swarmlet_has(recorder: Recorder, tmp_path: Path) -> None:
+def test_docker_accepts_files_with_swarmlet_extensions(recorder: Recorder, tmp_path: Path) -> None:
     service = "image: a, x-swarmlet: {sticky_volumes: true, restart_max_delay: 5m}"
     # Clients before version 23 need the key `version`.
     (tmp_path / "stack.yml").write_text(f"version: '3.9'\nservices: {{web: {{{service}}}}}")
@@ -96,7 +98,7 @@ def test_docker_takes_files_with_what_only_swarmlet_has(recorder: Recorder, tmp_
 
 @pytest.mark.integration
 @pytest.mark.skipif("config " not in STACK_HELP, reason="no docker client with `stack config`")
-def test_the_merged_files_are_the_same(stack: Path, tmp_path: Path) -> None:
+def test_merged_files_equal_those_of_docker_stack_config(stack: Path, tmp_path: Path) -> None:
     theirs = ask_docker(stack, "config", socket=tmp_path)
 
     merged = ours(stack).content

@@ -149,7 +149,7 @@ def test_the_test_cases_cover_every_flag_and_spec_field():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("flags", SETTINGS)
-def test_exported_file_gives_a_stack_and_a_project_what_the_flags_set(flags, tmp_path):
+def test_an_exported_file_reproduces_the_flag_settings_as_a_stack_and_as_a_project(flags, tmp_path):
     spec = spec_of(flags)
     wanted = in_effect(spec) - in_effect(spec_of(""))
     network = pb.Network(id="front", spec={"name": "front"})

@@ -311,7 +311,7 @@ def folder(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("command", SCHEMAS)
-def test_every_key_changes_the_plan_or_is_named(command, folder):
+def test_every_compose_key_changes_the_plan_or_is_reported(command, folder):
     without = cache(lambda context: outcome(command, folder, file_with(context)))
     silent = []
     for path, kind in keys_of(SCHEMAS[command]):

@@ -39,7 +39,7 @@ def places(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
 @pytest.mark.integration
 @settings(max_examples=80)
 @given(st.data())
-def test_a_value_in_the_wrong_place_is_no_crash(data: st.DataObject) -> None:
+def test_a_misplaced_value_causes_no_crash(data: st.DataObject) -> None:
     content = copy.deepcopy(data.draw(st.sampled_from(STACKS)))
     *way, last = data.draw(st.sampled_from([place for place in places(content) if place]))
     target = content

@@ -130,7 +130,7 @@ def test_service_level_resource_keys_equal_those_under_deploy() -> None:
         ("services: {web: {\u00a0image: a}}", "is not allowed: it has the character U+00A0"),
     ],
 )
-def test_an_unknown_key_is_refused_with_what_was_meant(text: str, message: str) -> None:
+def test_an_unknown_key_is_refused_with_a_suggestion(text: str, message: str) -> None:
     with pytest.raises(ComposeError) as raised:
         a_project(text)
 
@@ -153,7 +153,7 @@ def test_a_value_in_a_wrong_line_of_an_env_file_is_not_printed() -> None:
     ]
 
 
-def test_all_mistakes_of_all_files_are_told_at_once() -> None:
+def test_all_errors_in_all_files_are_reported_together() -> None:
     text = """
     x-web: &web
       port: [80]

@@ -95,14 +95,14 @@ def test_overriding_a_value_from_a_merge_key_gets_no_warning() -> None:
     assert found.warnings == []
 
 
-def test_another_document_in_the_file_is_not_read_without_a_word() -> None:
+def test_an_extra_yaml_document_in_the_file_is_not_silently_ignored() -> None:
     found = a_project("services: {web: {image: a}}\n---\nservices: {db: {image: a}}\n")
 
     assert [*found.section("services")] == ["web"]
     assert found.warnings == [f"stack.yml:3: {project.ANOTHER_DOCUMENT}"]
 
 
-def test_a_value_is_never_in_a_warning() -> None:
+def test_warnings_never_contain_variable_values() -> None:
     files = {"a.env": "PASSWORD='hidden' # hidden\n"}
     found = a_project("services: {web: {env_file: a.env, environment: {PIN: 0777}}}", files=files)
 

@@ -65,11 +65,11 @@ def deploy(request, tmp_path):
         ),
     ],
 )
-def test_extension_that_is_not_read_is_deployed_with_a_warning(deploy, keys, rest, warning):
+def test_an_ignored_extension_is_deployed_with_a_warning(deploy, keys, rest, warning):
     assert deploy(keys, rest)[1] == [warning]
 
 
-def test_extension_at_the_top_of_a_stack_is_named():
+def test_a_top_level_extension_in_a_stack_file_is_reported():
     (warning,) = a_project("{services: {web: {image: web}}, x-swarmlet: {pin_volumes: true}}").warnings
 
     assert warning.endswith("move pin_volumes to services.NAME.x-swarmlet")
@@ -85,7 +85,7 @@ def test_x_swarmlet_inside_another_extension_gets_no_warning_and_works_as_an_anc
     assert a_stack(text).services["web"].task_template.placement.pin_volumes
 
 
-def test_port_keeps_the_clients_address_which_host_mode_does_anyway(deploy):
+def test_a_port_can_preserve_the_client_address_and_host_mode_always_does(deploy):
     extension = "x-swarmlet: {source: preserve}"
     routed = f"{{target: 80, published: 80-81, {extension}}}"
 

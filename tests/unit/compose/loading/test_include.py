@@ -53,7 +53,7 @@ def test_files_are_included_as_one_project_with_the_directory_and_variables_that
     assert service["volumes"][0]["source"] == "/home/me/shop/c/d"
 
 
-def test_another_file_changes_what_the_first_one_includes() -> None:
+def test_an_override_file_changes_what_the_first_file_includes() -> None:
     project = a_project("include: [db/stack.yml]", "services: {db: {image: other}}", files=FILES)
 
     assert project.section("services")["db"]["image"] == "other"
@@ -86,7 +86,7 @@ def test_another_file_changes_what_the_first_one_includes() -> None:
         ),
     ],
 )
-def test_what_cannot_be_included_is_told_with_its_place(
+def test_an_invalid_include_is_reported_with_its_location(
     text: str, files: dict[str, str], message: str
 ) -> None:
     with pytest.raises(ComposeError) as raised:

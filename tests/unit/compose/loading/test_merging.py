@@ -17,7 +17,7 @@ def edited(shown, old, new, current=None):
     return merged(before, after, current or shown).task_template.container_spec
 
 
-def test_an_edit_keeps_an_external_volume_beside_an_own_one():
+def test_an_edit_keeps_an_external_volume_beside_a_stack_volume_of_the_same_name():
     volumes = "volumes: {old: {external: true, name: data}, data: }\n"
     spec = a_stack(WEB + "    volumes: [old:/old, data:/new]\n" + volumes).services["web"]
 
@@ -42,7 +42,7 @@ def test_a_later_file_replaces_the_device_at_its_target():
 
 
 @pytest.mark.parametrize(("entrypoint", "command"), [("[]", [""]), ('""', [""]), ("null", [])])
-def test_a_step_of_a_stack_can_clear_the_entrypoint(entrypoint, command):
+def test_a_pre_start_step_in_a_stack_can_clear_the_entrypoint(entrypoint, command):
     stack = a_stack(WEB + f"    pre_start: [{{entrypoint: {entrypoint}, command: migrate}}]\n")
 
     assert stack.services["web"].pre_start.steps[0].command == command

@@ -36,7 +36,7 @@ def test_small_file_becomes_a_plain_config(tmp_path):
     assert translation.mounts == ["web: ./a.conf at /etc/a.conf: 1 file, sent with the service"]
 
 
-def test_folder_arrives_with_modes_and_links_in_several_configs(tmp_path):
+def test_a_folder_is_sent_in_several_configs_with_its_modes_and_links(tmp_path):
     big = random.Random(0).randbytes(1_500_000)
     write(
         tmp_path,
@@ -71,7 +71,7 @@ def test_only_a_change_of_content_or_mode_changes_the_configs(tmp_path):
     assert configs() != first
 
 
-def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
+def test_data_folders_and_mounted_over_subfolders_are_not_sent(tmp_path):
     text = """
         services:
           web: {image: web, volumes: [".:/app:ro", /app/node_modules, "./new:/app/new"]}
@@ -176,7 +176,7 @@ def test_folders_with_similar_paths_get_different_volumes(tmp_path):
     assert len({mount.source for mount in container_of(translation).mounts}) == 5
 
 
-def test_empty_file_of_a_secret_is_sent_and_an_unused_one_is_not_read(tmp_path):
+def test_an_empty_secret_file_is_sent_and_an_unused_one_is_not_read(tmp_path):
     text = "services: {web: {image: a, secrets: [a]}}\nsecrets: {a: {file: a}, b: {file: missing}}"
 
     translation = translated(tmp_path, text, {"a": ""})
@@ -245,7 +245,7 @@ def test_subfolders_can_be_listed_in_a_service_or_at_the_top(tmp_path, place):
         ("{data: [./d/a]}", "is a file"),
     ],
 )
-def test_a_list_that_cannot_be_carried_out_is_refused(tmp_path, lists, reason):
+def test_an_unsatisfiable_subfolder_list_is_refused(tmp_path, lists, reason):
     with pytest.raises(ComposeError, match=f"compose.yaml:2: .*{reason}"):
         mounting(tmp_path, "./d:/d", files={"d/a": ""}, top=f"x-swarmlet: {lists}")
 
@@ -265,7 +265,7 @@ def test_a_service_that_reads_a_subfolder_shares_it_with_its_writer(tmp_path):
     assert not web.task_template.placement.single_writer
 
 
-def test_a_folder_leaves_secrets_behind_and_names_its_private_keys(tmp_path):
+def test_a_folder_is_sent_without_its_secrets_and_its_private_keys_are_reported(tmp_path):
     files = {
         "db.txt": "secret",
         "backup.env": "RESTIC_PASSWORD=a\nSWARMLET_BACKUP_PASSPHRASE=b\n",
@@ -281,7 +281,7 @@ def test_a_folder_leaves_secrets_behind_and_names_its_private_keys(tmp_path):
     assert "db.txt" in received(listed, tmp_path / "listed")
 
 
-def test_settings_in_the_home_folder_are_refused_by_a_relative_path_too(tmp_path):
+def test_a_settings_folder_in_the_home_folder_is_refused_even_by_a_relative_path(tmp_path):
     write(tmp_path, {".ssh/id": "key", "shared/a": ""})
     mounting(tmp_path / "shop", "../shared:/shared:ro", variables={"HOME": str(tmp_path)})
 
@@ -309,7 +309,7 @@ def _sparse(path):
         ("~/x:/d:ro", lambda path: path.write_text("key"), "~/x is in your home folder"),
     ],
 )
-def test_what_cannot_be_sent_is_refused(tmp_path, mount, make, reason):
+def test_mounts_that_cannot_be_sent_are_refused(tmp_path, mount, make, reason):
     (tmp_path / "d").mkdir()
     make(tmp_path / "d/x")
 
@@ -321,7 +321,7 @@ def test_what_cannot_be_sent_is_refused(tmp_path, mount, make, reason):
     ("folder", "file", "is_said"),
     [("", "", True), (":ro", "", True), ("", ":ro", True), (":ro", ":ro", False)],
 )
-def test_a_file_that_is_also_in_a_mounted_folder_is_said_to_be_two_copies(tmp_path, folder, file, is_said):
+def test_a_file_mounted_both_alone_and_in_a_folder_is_reported_as_two_copies(tmp_path, folder, file, is_said):
     mounts = f"./conf/a.ini:/a.ini{file}", f"./conf:/conf{folder}"
 
     first = mounting(tmp_path, *mounts, files={"conf/a.ini": "1"})
@@ -349,7 +349,7 @@ def test_a_link_may_lead_into_another_mount_of_the_container(tmp_path, target):
         mounting(tmp_path, enabled, "./available:/elsewhere:ro")
 
 
-def test_a_folder_that_loses_what_tasks_write_is_named_every_time(tmp_path):
+def test_a_folder_that_loses_task_writes_gets_a_notice_on_every_up(tmp_path):
     (notice,) = mounting(tmp_path, "./d:/d", files={"d/a": ""}, deployed=OLD).notices["web"][-1:]
 
     assert str(notice).endswith("is lost when it is replaced. To keep it, upgrade all managers")

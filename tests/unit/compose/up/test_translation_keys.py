@@ -52,7 +52,7 @@ GPU = {"Count": -1, "Capabilities": ["gpu"]}
         ("deploy: {restart_policy: {condition: always}}", "RestartPolicy.Condition", "any"),
     ],
 )
-def test_key_is_carried_out(tmp_path, keys, path, expected):
+def test_each_supported_compose_key_is_translated(tmp_path, keys, path, expected):
     found = to_docker(web(tmp_path, keys).task_template)
 
     for step in path.split("."):
@@ -60,7 +60,7 @@ def test_key_is_carried_out(tmp_path, keys, path, expected):
     assert found == expected
 
 
-def test_keys_without_a_meaning_on_several_hosts_are_named(tmp_path):
+def test_keys_that_are_meaningless_on_several_hosts_are_reported(tmp_path):
     text = """
         services:
           web:
@@ -114,7 +114,7 @@ def test_port_for_both_address_families_is_published_once(tmp_path, one, other, 
     assert [port.host_ip for port in spec.endpoint_spec.ports] == [address]
 
 
-def test_braces_in_a_variable_are_no_template(tmp_path):
+def test_braces_in_a_variable_are_not_treated_as_a_template(tmp_path):
     container = web(tmp_path, "environment: {A: '{{{.Name}} {{'}").task_template.container_spec
 
     assert expand_container_spec(container, context_for(pb.Task(), "", pb.Platform())).env == [
@@ -123,7 +123,7 @@ def test_braces_in_a_variable_are_no_template(tmp_path):
 
 
 @pytest.mark.parametrize("keys", ["pre_start: STEPS", "x-swarmlet: {pre_start: STEPS}"])
-def test_braces_in_a_variable_of_a_pre_start_step_are_no_template(tmp_path, keys):
+def test_braces_in_a_pre_start_variable_are_not_treated_as_a_template(tmp_path, keys):
     spec = web(tmp_path, keys.replace("STEPS", "[{command: migrate, environment: {A: '{{name}}'}}]"))
     container = pb.ContainerSpec(env=spec.pre_start.steps[0].env)
 
@@ -167,7 +167,7 @@ def test_services_have_the_names_and_the_order_that_compose_gives_them(tmp_path)
         ("volumes: [./data:/data], x-swarmlet: {pin_volumes: false, single_writer: false}", 0, False, False),
     ],
 )
-def test_data_is_pinned_and_routed_services_without_it_start_first(
+def test_services_with_data_are_pinned_and_stateless_routed_services_use_start_first(
     tmp_path, keys, order, is_pinned, is_single
 ):
     spec = web(tmp_path, keys)
@@ -204,7 +204,9 @@ def test_secret_that_only_a_route_uses_is_deployed(tmp_path):
 
 
 @pytest.mark.parametrize("selected", [(), ("web",)])
-def test_login_service_is_that_of_the_project_also_when_it_is_not_deployed_now(tmp_path, selected):
+def test_a_login_service_resolves_to_the_projects_service_even_if_it_is_not_being_deployed(
+    tmp_path, selected
+):
     text = """
         services:
           web: {image: a, x-swarmlet: {routes: [{host: a.test, port: 80, forward_auth: "auth:81/check"}]}}

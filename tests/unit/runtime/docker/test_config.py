@@ -42,11 +42,11 @@ def test_command_replaces_the_entrypoint_and_args_the_command() -> None:
     assert (config["Entrypoint"], config["Cmd"]) == (["/bin/server"], ["-v"])
 
 
-def test_engine_never_restarts_a_task() -> None:
+def test_the_engines_restart_policy_is_off_for_tasks() -> None:
     assert host_config_of(make_task("t1"))["RestartPolicy"] == {"Name": "no"}
 
 
-def test_labels_of_a_user_never_replace_the_systems() -> None:
+def test_user_labels_never_override_system_labels() -> None:
     task = make_task("t1", labels={"io.swarmlet.owner": "me", "com.docker.swarm.task.id": "x", "mine": "1"})
 
     labels = config_of(task)["Labels"]
@@ -102,7 +102,7 @@ def test_secret_mounts_get_the_selinux_relabel_option_if_labels_are_enforced() -
     assert [mount["Target"] for mount in host["Mounts"]] == ["/run/secrets/a:b"]
 
 
-def test_confinement_is_read_from_what_the_engine_says() -> None:
+def test_selinux_and_other_confinement_is_read_from_the_engines_info() -> None:
     remapped = {
         "SecurityOptions": ["name=seccomp,profile=default", "name=selinux", "name=userns"],
         "DockerRootDir": "/var/lib/docker/231072.231073",
@@ -137,7 +137,7 @@ def test_resource_limits_and_log_driver_are_passed_to_the_engine() -> None:
     assert host["LogConfig"] == {"Type": "json-file", "Config": {"max-size": "1m"}}
 
 
-def test_log_options_without_a_driver_are_for_the_engines_default() -> None:
+def test_log_options_without_a_driver_apply_to_the_engines_default_driver() -> None:
     task = make_task("t1")
     task.spec.log_driver.options["max-size"] = "1m"
 
@@ -165,7 +165,7 @@ def test_assigned_generic_resources_are_in_the_environment() -> None:
     assert "DOCKER_RESOURCE_GPU=gpu-1,gpu-2" in config_of(task)["Env"]
 
 
-def test_a_container_knows_its_task_unless_the_user_says_otherwise() -> None:
+def test_a_container_gets_task_identity_variables_unless_the_user_overrides_them() -> None:
     task = make_task("t1", slot=3, env=["SWARMLET_NODE_ID=mine"], secrets=[pb.SecretReference()])
 
     assert config_of(task)["Env"] == [
@@ -181,7 +181,7 @@ def test_a_container_knows_its_task_unless_the_user_says_otherwise() -> None:
     ]
 
 
-def test_the_engine_says_which_generic_resources_it_has() -> None:
+def test_generic_resources_are_read_from_the_engine() -> None:
     reported: list[dict[str, Any]] = [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "UUID1"}},
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 3}},
@@ -212,7 +212,7 @@ def test_ingress_ports_are_dialled_at_the_containers_address_and_host_ports_repo
     assert (over_ipv6.is_ipv6_only, over_ipv6.port, over_ipv6.host_ports) == (True, 80, status.ports)
 
 
-def test_the_engine_leaves_the_routers_ports_on_ipv6_to_the_daemon() -> None:
+def test_the_engine_does_not_publish_the_routers_ports_on_ipv6() -> None:
     task = make_task("t1")
     task.endpoint.spec.is_router = True
     task.endpoint.ports.add(target_port=80, published_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
@@ -249,7 +249,7 @@ def test_container_that_does_not_run_has_no_address() -> None:
     assert port_status(task, {}) is None
 
 
-def test_a_profile_counts_only_in_the_mode_that_the_cluster_must_allow() -> None:
+def test_a_seccomp_or_apparmor_profile_applies_only_in_custom_mode() -> None:
     privileges = pb.Privileges()
     privileges.seccomp.CopyFrom(pb.SeccompOptions(mode="default", profile=b"{}"))
     privileges.apparmor.CopyFrom(pb.AppArmorOptions(profile="weak"))
@@ -263,7 +263,7 @@ def test_a_profile_counts_only_in_the_mode_that_the_cluster_must_allow() -> None
     ]
 
 
-def test_swap_is_counted_with_the_memory_as_engines_do() -> None:
+def test_the_swap_limit_includes_the_memory_limit_as_engines_expect() -> None:
     task = make_task("t1")
     limited = task.spec.resources
     limited.limits.memory_bytes = 100

@@ -46,11 +46,11 @@ SHIM = "failed to create shim task: OCI runtime create failed: runc create faile
         ),
     ],
 )
-def test_a_reason_begins_with_its_cause(told: str, cause: str) -> None:
+def test_an_error_message_begins_with_its_root_cause(told: str, cause: str) -> None:
     assert cause_first(told).startswith(f"{cause} (")
 
 
-def test_a_reason_says_its_cause_once_and_keeps_the_rest() -> None:
+def test_an_error_message_states_its_cause_once_and_keeps_the_remaining_text() -> None:
     reported = f'starting container failed: {SHIM}exec: "x": executable file not found in $PATH: unknown'
 
     assert cause_first(reported) == (
@@ -61,7 +61,7 @@ def test_a_reason_says_its_cause_once_and_keeps_the_rest() -> None:
     )
 
 
-def test_a_reason_that_nobody_wrapped_stays_as_it_is() -> None:
+def test_an_unwrapped_error_message_is_unchanged() -> None:
     assert cause_first("Conflict. The name is taken") == "Conflict. The name is taken"
 
 

@@ -58,7 +58,7 @@ async def test_the_exit_cause_names_memory_if_an_oom_kill_is_known_or_likely(
 
 
 @pytest.mark.parametrize(("code", "seconds", "cause"), [(1, 1, NODE), (3, 20, ""), (137, 20, "")])
-async def test_an_exit_is_blamed_on_the_kill_of_a_child_only_right_after_it(code, seconds, cause, host):
+async def test_an_exit_is_attributed_to_a_childs_oom_kill_only_right_after_it(code, seconds, cause, host):
     container = Container("id", is_watched=True, exit_code=code)
     container.oom.note_event()
     host.kills, host.seconds = 1, seconds
@@ -68,7 +68,7 @@ async def test_an_exit_is_blamed_on_the_kill_of_a_child_only_right_after_it(code
     assert await cause_of(container, {"ExitCode": code, "OOMKilled": True}) == cause
 
 
-def test_a_restarted_daemon_does_not_report_old_kills_as_new():
+def test_a_restarted_daemon_does_not_report_old_oom_kills_as_new():
     watch, reported = oom_watch.OomWatch(), pb.OomKills(count=2, last_at={"seconds": 5})
 
     watch.note_sample(GroupMemory(0, 2, Path()), 2, None)
@@ -93,7 +93,9 @@ def sampled(*sizes, limit=LIMIT, parent=Path("/nonexistent")):
     ],
     ids=["host", "slice", "own limit", "mounted with memory_localevents"],
 )
-async def test_a_task_is_blamed_for_its_limit_unless_no_limit_was_reached(kernel, events, own_events, cause):
+async def test_an_oom_kill_is_attributed_to_the_tasks_limit_unless_no_limit_was_reached(
+    kernel, events, own_events, cause
+):
     kernel.write(dict.fromkeys(("slice/memory.events", "slice/memory.events.local"), "oom 0\noom_kill 0"))
     container = sampled(1000, parent=kernel.root / "slice")
     kernel.write({"slice/memory.events": events, "slice/memory.events.local": own_events})
@@ -104,7 +106,7 @@ async def test_a_task_is_blamed_for_its_limit_unless_no_limit_was_reached(kernel
 @pytest.mark.parametrize(
     ("sizes", "used", "cause"), [((900, 10), 900, NODE), ((900,), 0, OWN), ((900, LIMIT), LIMIT, OWN)]
 )
-async def test_a_kill_without_an_event_is_judged_and_reported_by_the_tasks_size(host, sizes, used, cause):
+async def test_an_oom_kill_without_an_event_is_inferred_from_the_tasks_memory_usage(host, sizes, used, cause):
     container = sampled(*sizes)
     host.kills = 1
 

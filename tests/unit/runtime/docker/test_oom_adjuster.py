@@ -45,7 +45,7 @@ def node(kernel):
     return Node(kernel)
 
 
-async def test_without_data_or_reservations_tasks_rank_like_programs_of_the_host(node):
+async def test_tasks_without_data_or_reservations_get_the_oom_rank_of_host_programs(node):
     await node.start("web", 1)
     await node.start("api", 200)
 
@@ -54,7 +54,7 @@ async def test_without_data_or_reservations_tasks_rank_like_programs_of_the_host
     assert node.adjustments("web") == node.adjustments("api") == [0]
 
 
-async def test_tasks_rank_just_before_the_largest_process_with_data(node):
+async def test_tasks_rank_for_oom_kills_just_before_the_largest_process_with_data(node):
     await node.start("web", 1, 1)
     await node.start("db", 20, 300, 100, has_data=True)
 
@@ -64,7 +64,7 @@ async def test_tasks_rank_just_before_the_largest_process_with_data(node):
     assert node.adjustments("db") == [0, 0, 0]
 
 
-async def test_a_new_task_is_adjusted_before_the_next_sample(node):
+async def test_a_new_tasks_oom_score_is_adjusted_before_the_next_sample(node):
     await node.start("db", 300, has_data=True)
     await node.adjuster.adjust()
 
@@ -73,7 +73,7 @@ async def test_a_new_task_is_adjusted_before_the_next_sample(node):
     assert node.adjustments("web") == [300]
 
 
-async def test_adjustments_follow_the_database_up_to_a_maximum_and_end_with_it(node):
+async def test_oom_adjustments_follow_the_databases_size_up_to_a_maximum_and_end_with_it(node):
     await node.start("web", 1)
     await node.start("db", 1, has_data=True)
     seen = []
@@ -88,7 +88,7 @@ async def test_adjustments_follow_the_database_up_to_a_maximum_and_end_with_it(n
     assert seen + node.adjustments("web") == [900, 100, 0]
 
 
-async def test_swap_counts_as_it_does_for_the_kernel(node):
+async def test_swap_counts_towards_the_oom_score_as_in_the_kernel(node):
     await node.start("web", 1)
     await node.start("db", 1, has_data=True)
     node.resize("db", 100, swapped_mib=300)
@@ -100,7 +100,7 @@ async def test_swap_counts_as_it_does_for_the_kernel(node):
 
 
 @pytest.mark.parametrize(("used_mib", "expected"), [(50, 50), (400, 200)])
-async def test_a_reservation_protects_as_much_of_it_as_is_used(node, used_mib, expected):
+async def test_a_memory_reservation_protects_only_the_part_that_is_in_use(node, used_mib, expected):
     await node.start("web", 1)
     await node.start("half", 1, reserved_mib=100)
     await node.start("cache", used_mib, reserved_mib=200)
@@ -112,7 +112,7 @@ async def test_a_reservation_protects_as_much_of_it_as_is_used(node, used_mib, e
     assert node.adjustments("cache") == [0]
 
 
-async def test_the_users_own_adjustment_stays(node):
+async def test_a_user_set_oom_score_adjustment_is_kept(node):
     await node.start("web", 1, own_adjustment=7)
     await node.start("db", 300, has_data=True)
 

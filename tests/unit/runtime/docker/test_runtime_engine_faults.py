@@ -35,7 +35,7 @@ def network_ids(node):
 
 
 @on_a_node
-async def test_a_network_that_was_removed_while_the_daemon_was_away_leaves_the_engine(node):
+async def test_a_network_removed_while_the_daemon_was_down_is_removed_from_the_engine(node):
     kept = {"kept": an_attachable("back", "kept")}
     node.runtime.guests.offer(kept | {"old": an_attachable("front", "old")})
     assert await node.until(lambda: len(node.engine.networks) == 2)
@@ -48,7 +48,7 @@ async def test_a_network_that_was_removed_while_the_daemon_was_away_leaves_the_e
 
 
 @on_a_node
-async def test_a_new_network_takes_the_name_of_one_that_was_left_over(node):
+async def test_a_new_network_takes_the_name_of_a_leftover_network(node):
     await node.runtime.networks.keep(an_attachable("front", "old"))
 
     await node.run(networks=[an_attachable("front", "new")])
@@ -260,7 +260,7 @@ async def test_a_copy_of_a_former_tasks_container_survives_a_restart_of_the_daem
 
 
 @on_a_node
-async def test_a_job_with_a_health_check_that_succeeds_while_the_daemon_is_away_has_completed(node):
+async def test_a_job_with_a_health_check_that_succeeds_while_the_daemon_is_down_is_complete(node):
     task = node.add(desired=pb.TASK_STATE_COMPLETE, is_job=True, healthcheck=HEALTH)
     assert await node.until(lambda: node.state(task) == RUNNING)
     node.crash()
@@ -273,7 +273,7 @@ async def test_a_job_with_a_health_check_that_succeeds_while_the_daemon_is_away_
 
 @pytest.mark.parametrize("removed_after", [0, 5, 19, 40])
 @on_a_node
-async def test_a_slow_creation_outlasts_a_restart_of_the_daemon_and_leaves_nothing(node, removed_after):
+async def test_a_slow_container_creation_that_spans_a_daemon_restart_leaves_nothing(node, removed_after):
     node.engine.creation_seconds = 20
     task = node.add()
     assert await node.until(lambda: any(name.startswith("db.") for name in node.engine._reserved_names))
@@ -308,7 +308,7 @@ async def test_kills_that_hang_delay_no_other_task(node):
 
 
 @on_a_node
-async def test_a_task_that_was_stopped_by_hand_while_the_daemon_was_away_has_not_completed(node):
+async def test_a_task_stopped_manually_while_the_daemon_was_down_does_not_count_as_complete(node):
     task = await node.run()
 
     node.crash()

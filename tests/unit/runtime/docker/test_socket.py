@@ -35,7 +35,9 @@ def bind(source, target="/s", **more):
     ["/var/run/docker.sock", "//var/run/docker.sock", "/run/docker.sock", "/run/../run//docker.sock/",
      "{}/run/engine", "{}/link/engine"],
 )  # fmt: skip
-def test_every_spelling_leads_to_the_socket_that_the_label_chooses(sockets, tmp_path, source):
+def test_every_form_of_the_socket_path_is_redirected_to_the_socket_that_the_label_selects(
+    sockets, tmp_path, source
+):
     mount = bind(source.format(tmp_path))
 
     assert mounted(sockets, mount) == {"/s": str(sockets.for_tasks)}

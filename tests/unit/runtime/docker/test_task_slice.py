@@ -43,7 +43,7 @@ async def limit_with(host, files):
     return int((host.root / GROUP / "memory.max").read_text()) // MIB
 
 
-async def test_a_growing_task_and_its_page_cache_do_not_move_the_limit(host):
+async def test_a_growing_task_and_its_page_cache_do_not_change_the_slice_memory_limit(host):
     limits = [
         await limit_with(host, meminfo(700 - used) | tasks_hold(used, cache))
         for used, cache in ((0, 0), (100, 300), (700 - HEADROOM, 0))
@@ -52,7 +52,7 @@ async def test_a_growing_task_and_its_page_cache_do_not_move_the_limit(host):
     assert limits == [700 - HEADROOM] * 3
 
 
-async def test_the_limit_follows_other_programs_of_the_host(host):
+async def test_the_slice_memory_limit_adapts_to_the_usage_of_host_programs(host):
     limits = [await limit_with(host, meminfo(available)) for available in (700, 500, 800)]
 
     assert limits == [700 - HEADROOM, 500 - HEADROOM, 800 - HEADROOM]
@@ -71,7 +71,9 @@ async def test_a_leaking_task_does_not_raise_the_limit_on_a_full_host(host):
 
 
 @pytest.mark.parametrize(("swappiness", "added"), [(60, 0), (1, 0), (0, 2000)])
-async def test_swap_raises_the_limit_only_if_the_kernel_would_not_swap_at_it(host, swappiness, added):
+async def test_swap_raises_the_slice_limit_only_if_the_kernel_would_not_swap_at_that_limit(
+    host, swappiness, added
+):
     files = meminfo(700, swap=2000) | {"proc/sys/vm/swappiness": swappiness}
 
     assert await limit_with(host, files) == 700 - HEADROOM + added
@@ -108,21 +110,21 @@ async def test_a_failure_to_set_the_limit_is_logged_once(host):
         ({"CgroupDriver": "cgroupfs"}, {}, ""),
     ],
 )
-async def test_containers_join_the_slice_only_where_it_lies_below_the_engines_own(
-    host, info, settings, parent
-):
+async def test_containers_join_the_slice_only_if_it_is_below_the_engines_cgroup(host, info, settings, parent):
     host.write({"daemon.json": json.dumps(settings)})
 
     assert await TaskSlice().parent_for(info) == parent
 
 
-async def test_containers_stay_where_they_are_if_the_engines_settings_cannot_be_found(host, monkeypatch):
+async def test_containers_keep_their_default_cgroup_if_the_engines_settings_cannot_be_found(
+    host, monkeypatch
+):
     monkeypatch.setattr(enginesettings, "_engine_process", lambda: None)
 
     assert await TaskSlice().parent_for(SYSTEMD) == ""
 
 
-async def test_a_container_starts_in_the_slice_and_ranks_like_a_program_of_the_host(host, tmp_path_factory):
+async def test_a_container_starts_in_the_slice_with_the_oom_rank_of_a_host_program(host, tmp_path_factory):
     with mock_engine(tmp_path_factory.mktemp("e") / "s") as engine:
         engine.info.update(SYSTEMD)
         containers = Containers(engine.url, owner="node")

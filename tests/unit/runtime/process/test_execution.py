@@ -42,7 +42,7 @@ async def test_command_runs_with_the_environment_of_its_task(daemon: Daemon) -> 
     assert outcome == (b"red big dear\n", 7)
 
 
-async def test_command_with_a_terminal_knows_its_size_and_may_be_interrupted(daemon: Daemon) -> None:
+async def test_a_command_with_a_terminal_gets_its_window_size_and_can_be_interrupted(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("task1", "sleep", "60"))
 
     spec = pb.ExecSpec(command=["sh", "-c", "stty size; cat"], tty=True, stdin=True)
@@ -118,7 +118,9 @@ async def test_command_ends_with_its_task(daemon: Daemon) -> None:
     await execution.close()
 
 
-async def test_detached_command_runs_by_itself_and_ends_with_its_task(daemon: Daemon, tmp_path: Path) -> None:
+async def test_a_detached_command_runs_in_the_background_and_ends_with_its_task(
+    daemon: Daemon, tmp_path: Path
+) -> None:
     controller = await started(daemon(), make_task("task1", "sleep", "60"))
     note = tmp_path / "pid"
 
@@ -137,7 +139,7 @@ async def test_detached_command_runs_by_itself_and_ends_with_its_task(daemon: Da
     await eventually(is_gone)
 
 
-async def test_command_that_is_not_there_says_so_with_a_shells_exit_code(daemon: Daemon) -> None:
+async def test_a_missing_command_is_reported_with_a_shells_exit_code(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("task1", "sleep", "60"))
 
     with pytest.raises(TaskFailed, match="executable file not found") as raised:

@@ -52,7 +52,7 @@ def test_malformed_check_is_refused(test: list[str]) -> None:
         HealthCheck.from_spec(pb.HealthConfig(test=test))
 
 
-async def test_first_success_makes_healthy() -> None:
+async def test_the_first_successful_check_marks_the_task_healthy() -> None:
     timeouts, probe = answers(False, True)
     life = ContainerState(health="starting")
     running = asyncio.create_task(monitor_health(FAST, probe, life))
@@ -65,7 +65,7 @@ async def test_first_success_makes_healthy() -> None:
     running.cancel()
 
 
-async def test_as_many_failures_in_a_row_as_retries_make_unhealthy() -> None:
+async def test_consecutive_failures_up_to_the_retry_count_mark_the_task_unhealthy() -> None:
     timeouts, probe = answers(True, False, False, True, False, False, False)
     life = ContainerState(health="starting")
 

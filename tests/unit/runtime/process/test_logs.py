@@ -55,7 +55,7 @@ async def test_streams_are_merged_by_time(tmp_path: Path) -> None:
     ]
 
 
-async def test_lines_keep_their_time_if_two_readers_overtake_each_other(tmp_path: Path) -> None:
+async def test_lines_keep_their_timestamps_if_two_readers_race(tmp_path: Path) -> None:
     log, clock, lock = tmp_path / "stdout.log", LogClock(tmp_path), threading.Lock()
     write(log, "old\n")
     clock.note()
@@ -91,7 +91,7 @@ async def test_tail_gives_the_last_lines_and_none_for_zero(tmp_path: Path) -> No
     assert len(await read(tmp_path)) == 5000
 
 
-async def test_since_leaves_out_what_is_older(tmp_path: Path) -> None:
+async def test_since_omits_older_lines(tmp_path: Path) -> None:
     clock = LogClock(tmp_path)
     write(tmp_path / "stdout.log", "old\n", NOON - timedelta(hours=1))
     clock.note()
@@ -188,7 +188,7 @@ async def test_logs_are_limited_and_can_be_read_also_on_a_full_disk(tmp_path: Pa
     assert [r.data for r in await read(tmp_path, clock=clock)][-2:] == [b"last", b"more"]
 
 
-def test_absurdly_long_lines_are_cut(tmp_path: Path) -> None:
+def test_overlong_lines_are_truncated(tmp_path: Path) -> None:
     (tmp_path / "stdout.log").write_bytes(b"x" * (2 * LINE_BYTES_MAX + 5) + b"\ny\n")
 
     file = LogFile(tmp_path / "stdout.log", pb.LOG_STREAM_STDOUT, LogClock(tmp_path))
@@ -200,7 +200,7 @@ def test_absurdly_long_lines_are_cut(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @given(st.lists(st.lists(st.binary(max_size=8).map(lambda b: b.replace(b"\n", b"")), max_size=4), max_size=6))
-def test_lines_come_out_as_they_were_written_however_they_are_read(bursts: list[list[bytes]]) -> None:
+def test_lines_are_returned_as_written_regardless_of_read_sizes(bursts: list[list[bytes]]) -> None:
     import tempfile
 
     with tempfile.TemporaryDirectory() as directory:
@@ -223,7 +223,7 @@ def test_lines_come_out_as_they_were_written_however_they_are_read(bursts: list[
 @pytest.mark.parametrize(
     "script", ["echo y >>/dev/stdout", "(while :; do echo y; done) 2>/dev/null | head -n 1"]
 )
-async def test_a_program_of_another_user_opens_its_log_and_ends_its_pipelines(daemon, script):
+async def test_a_program_of_another_user_can_open_its_log_and_its_pipelines_terminate(daemon, script):
     controller = await started(daemon(), make_task("t1", "sh", "-c", script, user="nobody"))
 
     await controller.wait()

@@ -64,7 +64,7 @@ def plain_user_directory() -> Iterator[Path]:
         os.seteuid(os.getuid())
 
 
-def test_what_a_task_has_made_read_only_is_removed_without_root_too(plain_user_directory: Path) -> None:
+def test_files_that_a_task_made_read_only_are_removed_even_without_root(plain_user_directory: Path) -> None:
     elsewhere, task = plain_user_directory / "elsewhere", plain_user_directory / "task"
     packages = task / "work" / "packages"
     for directory in (elsewhere, packages):
@@ -80,7 +80,7 @@ def test_what_a_task_has_made_read_only_is_removed_without_root_too(plain_user_d
     assert stat.S_IMODE(elsewhere.stat().st_mode) == 0o500
 
 
-def test_files_that_only_their_task_could_reach_do_not_keep_others_from_being_counted(
+def test_unreadable_task_files_do_not_prevent_counting_other_files(
     plain_user_directory: Path,
 ) -> None:
     shut = plain_user_directory / "shut"
@@ -94,7 +94,7 @@ def test_files_that_only_their_task_could_reach_do_not_keep_others_from_being_co
 
 
 @pytest.mark.parametrize("has_record", [True, False])
-async def test_address_of_a_task_is_free_once_it_is_forgotten(daemon: Daemon, has_record: bool) -> None:
+async def test_a_tasks_address_is_freed_once_the_task_is_removed(daemon: Daemon, has_record: bool) -> None:
     runtime = daemon()
     await runtime.controller(make_task("t1", "true"), TaskResources(), no_progress).prepare()
     directory = runtime.directory_of("t1")
@@ -129,7 +129,9 @@ def test_file_owners_follow_the_user_namespace_remapping(memory: Path) -> None:
     assert stat.S_IMODE(secret.path.parent.parent.stat().st_mode) == 0o711
 
 
-def test_only_file_systems_in_memory_take_secrets(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_secrets_are_written_only_to_in_memory_file_systems(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     mounts = tmp_path / "mounts"
     mounts.write_text("""\
 overlay / overlay rw 0 0
@@ -188,7 +190,7 @@ def test_target_that_leaves_its_directory_is_rejected(memory: Path) -> None:
 @pytest.mark.skipif(
     os.getuid() != 0 or not Path("/sys/fs/cgroup").is_dir(), reason="needs root and control groups"
 )
-def test_limits_are_set_and_groups_removed() -> None:
+def test_cgroup_limits_are_set_and_cgroups_are_removed() -> None:
     groups = ControlGroups("unit-test")
     paths = groups.create("t1", pb.Resources(nano_cpus=500_000_000, memory_bytes=64 << 20, pids=10))
     if not paths:
@@ -204,7 +206,7 @@ def test_limits_are_set_and_groups_removed() -> None:
 @pytest.mark.skipif(
     os.getuid() != 0 or not Path("/sys/fs/cgroup").is_dir(), reason="needs root and control groups"
 )
-def test_less_cpu_time_than_the_kernel_can_give_does_not_lift_the_other_limits() -> None:
+def test_a_cpu_limit_below_the_kernels_minimum_does_not_disable_the_other_limits() -> None:
     groups = ControlGroups("unit-test")
     if not groups.create("t1", pb.Resources(memory_bytes=64 << 20)):
         pytest.skip("control groups cannot be made here")
@@ -215,7 +217,7 @@ def test_less_cpu_time_than_the_kernel_can_give_does_not_lift_the_other_limits()
     assert paths
 
 
-def test_without_the_right_to_make_groups_nothing_is_limited(tmp_path: Path) -> None:
+def test_no_limits_apply_without_permission_to_create_cgroups(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
 
     assert (
@@ -223,13 +225,13 @@ def test_without_the_right_to_make_groups_nothing_is_limited(tmp_path: Path) -> 
     )
 
 
-def test_no_limit_needs_no_group(tmp_path: Path) -> None:
+def test_a_task_without_limits_gets_no_cgroup(tmp_path: Path) -> None:
     assert ControlGroups("unit-test", tmp_path).create("t1", pb.Resources()) == []
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("kind", ["link", "open to all", "of another user"])
-def test_no_secret_goes_to_a_directory_that_somebody_else_has_prepared(memory: Path, kind: str) -> None:
+def test_no_secret_is_written_to_a_directory_that_another_user_has_created(memory: Path, kind: str) -> None:
     files = TaskFiles("node1")
     prepared = memory / ("elsewhere" if kind == "link" else files.name)
     (prepared / "t1").mkdir(parents=True)
@@ -255,9 +257,7 @@ def test_no_secret_goes_to_a_directory_that_somebody_else_has_prepared(memory: P
 
 
 @pytest.mark.parametrize(("kills", "expected"), [(0, False), (2, True)])
-def test_a_control_group_tells_of_kills_for_lack_of_memory(
-    tmp_path: Path, kills: int, expected: bool
-) -> None:
+def test_a_cgroup_reports_oom_kills(tmp_path: Path, kills: int, expected: bool) -> None:
     (tmp_path / "cgroup.controllers").touch()
     groups = ControlGroups("unit-test", tmp_path)
     (group,) = groups.create("t1", pb.Resources(memory_bytes=1 << 20))

@@ -98,7 +98,7 @@ async def test_environment_has_the_task_service_and_node_variables(daemon: Daemo
     assert any(line.startswith("SWARMLET_TASK_ADDRESS=127.") for line in lines)
 
 
-async def test_no_command_line_tells_other_users_a_variable(daemon: Daemon) -> None:
+async def test_environment_variables_do_not_appear_on_any_command_line(daemon: Daemon) -> None:
     task = make_task("t1", "sleep", "600", env=["my.password=hunter2", "PASSWORD=hunter2"])
     controller = await started(daemon(), task)
     program = procfs.read_record(pid_of(controller))
@@ -118,7 +118,7 @@ def command_line(pid: int) -> bytes:
     return Path(f"/proc/{pid}/cmdline").read_bytes()
 
 
-async def test_the_lab_marks_every_program(daemon: Daemon) -> None:
+async def test_every_program_inherits_the_labs_marker_variable(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("t1", "sh", "-c", "echo $MARK"))
 
     await controller.wait()
@@ -168,7 +168,7 @@ async def test_ports_are_dialled_at_the_tasks_own_address(daemon: Daemon) -> Non
         ),
     ],
 )
-async def test_what_can_never_run_is_rejected_with_the_reason(
+async def test_a_task_that_can_never_run_is_rejected_with_the_reason(
     daemon: Daemon, task: pb.Task, words: str
 ) -> None:
     controller = daemon().controller(task, RESOURCES, no_progress)
@@ -262,7 +262,7 @@ def descriptors_below(limit: int) -> Iterator[None]:
 
 
 @pytest.mark.integration
-async def test_end_is_noticed_although_it_came_when_the_daemon_could_open_no_files(
+async def test_a_task_exit_is_noticed_although_the_daemon_was_out_of_file_descriptors(
     daemon: Daemon, tmp_path: Path
 ) -> None:
     controller = await started(daemon(), make_task("t1", "sleep", "611"))
@@ -280,7 +280,7 @@ async def test_end_is_noticed_although_it_came_when_the_daemon_could_open_no_fil
             await controller.wait()
 
 
-async def test_logs_are_limited_although_the_daemon_could_once_open_no_files(
+async def test_logs_stay_limited_after_the_daemon_ran_out_of_file_descriptors(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop, noted = asyncio.get_running_loop(), asyncio.Event()
@@ -300,7 +300,7 @@ async def test_logs_are_limited_although_the_daemon_could_once_open_no_files(
         await noted.wait()
 
 
-async def test_a_process_whose_record_cannot_be_read_has_not_ended() -> None:
+async def test_a_process_with_an_unreadable_record_does_not_count_as_ended() -> None:
     mine = procfs.read_record(os.getpid())
     assert mine is not None
     last = os.dup(0)
@@ -314,7 +314,9 @@ async def test_a_process_whose_record_cannot_be_read_has_not_ended() -> None:
     ending.cancel()
 
 
-async def test_exit_code_is_known_although_it_cannot_be_written_down(daemon: Daemon, tmp_path: Path) -> None:
+async def test_the_exit_code_is_known_although_it_cannot_be_written_to_disk(
+    daemon: Daemon, tmp_path: Path
+) -> None:
     controller = daemon().controller(make_task("t1", "sh", "-c", "exit 7"), RESOURCES, no_progress)
     await controller.prepare()
     (tmp_path / "state/tasks/t1/exit").symlink_to("nowhere/exit")
@@ -325,7 +327,7 @@ async def test_exit_code_is_known_although_it_cannot_be_written_down(daemon: Dae
         await controller.wait()
 
 
-async def test_successor_of_a_daemon_adopts_its_running_task(daemon: Daemon) -> None:
+async def test_a_restarted_daemon_adopts_its_running_task(daemon: Daemon) -> None:
     task = make_task("t1", "sleep", "611")
     first = daemon()
     before = await started(first, task)
@@ -377,7 +379,7 @@ async def test_an_adopted_task_continues_although_its_program_was_removed_from_t
     await execution.close()
 
 
-async def test_successor_learns_the_exit_code_of_a_task_that_ended_meanwhile(
+async def test_a_restarted_daemon_learns_the_exit_code_of_a_task_that_ended_meanwhile(
     daemon: Daemon, tmp_path: Path
 ) -> None:
     go = tmp_path / "go"
@@ -398,7 +400,7 @@ async def test_successor_learns_the_exit_code_of_a_task_that_ended_meanwhile(
         await adopted.wait()
 
 
-async def test_task_of_an_earlier_boot_is_not_looked_for_among_todays_processes(
+async def test_a_task_from_an_earlier_boot_is_not_matched_against_current_processes(
     daemon: Daemon, tmp_path: Path
 ) -> None:
     task = make_task("t1", "sleep", "611")
@@ -437,7 +439,7 @@ async def test_remove_leaves_nothing(daemon: Daemon, tmp_path: Path) -> None:
     assert controller.container_status() is None
 
 
-async def test_leftovers_of_a_predecessor_are_named_and_removed(daemon: Daemon) -> None:
+async def test_leftovers_of_an_earlier_daemon_are_listed_and_removed(daemon: Daemon) -> None:
     first = daemon()
     pids = [pid_of(await started(first, make_task(f"t{n}", "sleep", "611"))) for n in (1, 2)]
     await first.close()
@@ -523,7 +525,7 @@ async def test_a_task_keeps_its_secrets_when_its_daemon_is_replaced(daemon: Daem
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root to become another user")
-async def test_program_runs_as_the_user_it_asks_for(daemon: Daemon) -> None:
+async def test_a_program_runs_as_the_configured_user(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("t1", "id", user="nobody:daemon"))
 
     await controller.wait()
@@ -569,7 +571,7 @@ async def test_start_returns_once_the_task_is_healthy(daemon: Daemon) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("interval_ms", "listens"), [(600_000, True), (2000, False)])
-async def test_an_early_pass_is_confirmed_once_the_task_listens_or_dockers_first_check_is_due(
+async def test_an_early_health_pass_is_confirmed_once_the_task_listens_or_the_first_check_is_due(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch, interval_ms: int, listens: bool
 ) -> None:
     monkeypatch.setattr(early_checks, "START_INTERVAL_NS", 10_000_000)
@@ -586,7 +588,7 @@ async def test_an_early_pass_is_confirmed_once_the_task_listens_or_dockers_first
     assert len((daemon().directory_of("t1") / "work" / "checks").read_text()) >= 2
 
 
-async def test_health_checks_go_on_although_the_daemon_could_once_open_no_files(
+async def test_health_checks_continue_after_the_daemon_ran_out_of_file_descriptors(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outcomes = [OSError(errno.EMFILE, os.strerror(errno.EMFILE))]
@@ -632,7 +634,7 @@ async def test_running_task_that_turns_unhealthy_keeps_running_and_may_recover(d
 
 
 @pytest.mark.integration
-async def test_task_that_is_told_twice_to_stop_gets_one_grace_period(daemon: Daemon) -> None:
+async def test_a_task_that_is_stopped_twice_gets_one_grace_period(daemon: Daemon) -> None:
     """As when it is already being stopped because it is unhealthy."""
     script = "trap 'echo told' TERM; echo ready; while :; do sleep 0.01; done"
     controller = await started(daemon(), make_task("t1", "sh", "-c", script, stop_grace_period_ns=10**9))
@@ -645,7 +647,7 @@ async def test_task_that_is_told_twice_to_stop_gets_one_grace_period(daemon: Dae
     assert await output_of(controller) == "ready\ntold"
 
 
-async def test_adopted_task_that_was_healthy_is_at_once_running_again(daemon: Daemon) -> None:
+async def test_an_adopted_task_that_was_healthy_is_reported_running_immediately(daemon: Daemon) -> None:
     check = pb.HealthConfig(test=["CMD", "true"], interval_ns=50_000_000)
     first = daemon()
     await started(first, make_task("t1", "sleep", "600", healthcheck=check))
@@ -722,7 +724,7 @@ async def test_task_processes_inherit_neither_the_daemons_oom_score_nor_its_open
     assert (tmp_path / "probe").read_text() == f"50 {files}\n"
 
 
-async def test_unhealthy_task_says_what_its_check_has_written(daemon: Daemon) -> None:
+async def test_an_unhealthy_task_reports_the_output_of_its_health_check(daemon: Daemon) -> None:
     script = "head -c 200000 /dev/zero; echo no route >&2; exit 1"
     check = pb.HealthConfig(test=["CMD-SHELL", script], interval_ns=10**7, retries=1)
 

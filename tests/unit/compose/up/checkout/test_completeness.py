@@ -130,7 +130,7 @@ def test_sparse_checkout_is_refused(shop, words):
     assert notices(shop) == []
 
 
-def test_pointer_is_refused_where_lfs_should_have_replaced_it(shop):
+def test_an_unresolved_git_lfs_pointer_file_is_refused(shop):
     commit(shop, {"site/example.txt": POINTER, "site/logo.png": "image"})
     commit(shop, {".gitattributes": "*.png filter=lfs"})
     assert notices(shop) == []
@@ -178,7 +178,7 @@ def test_a_checkout_lacks_the_deployed_commit_until_it_is_merged(shop):
     assert not lacks_commit(mine, deployed)
 
 
-def test_commit_of_another_branch_is_missing_but_not_one_that_was_amended_or_picked(shop):
+def test_a_commit_on_another_branch_counts_as_missing_unless_amended_or_cherry_picked(shop):
     git(shop, "switch", "--create", "feature")
     commit(shop, {"feature": "1"})
     first = head_commit(shop)

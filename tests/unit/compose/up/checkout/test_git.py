@@ -9,7 +9,7 @@ from swarmlet.compose.up.checkout.git import blob_ids, parse_index
 
 @pytest.mark.parametrize("default", ["sha1", "sha256"])
 @pytest.mark.parametrize("theirs", ["sha1", "sha256"])
-def test_an_index_is_read_by_its_own_hash(tmp_path, monkeypatch, theirs, default):
+def test_a_git_index_is_parsed_with_its_own_hash_algorithm(tmp_path, monkeypatch, theirs, default):
     for name in ("a.conf", "b.conf"):
         (tmp_path / name).write_text(name)
     subprocess.run(["git", "init", "--quiet", f"--object-format={theirs}"], cwd=tmp_path, check=True)

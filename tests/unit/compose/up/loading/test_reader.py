@@ -159,7 +159,7 @@ def test_project_is_found_from_a_folder_inside_it(tmp_path):
         ({"selected": ["wbe"]}, "no such service: wbe"),
     ],
 )
-def test_what_the_flags_name_must_exist(tmp_path, options, message):
+def test_paths_given_in_flags_must_exist(tmp_path, options, message):
     write(tmp_path, {"compose.yaml": WEB})
 
     with pytest.raises(ComposeError, match=message):

@@ -83,7 +83,7 @@ def test_a_subfolder_of_a_data_folder_is_one_volume(tmp_path, mode, files):
         assert project(tmp_path, volumes, deployed=later).stack.services == first.stack.services
 
 
-def test_uploads_are_seen_in_a_read_only_folder_around_them(tmp_path):
+def test_uploads_are_visible_inside_an_enclosing_read_only_folder(tmp_path):
     first = project(tmp_path, SITE)
 
     assert volumes_of(first, "nginx") == {"/www/uploads": UPLOADS}
@@ -91,7 +91,7 @@ def test_uploads_are_seen_in_a_read_only_folder_around_them(tmp_path):
     assert project(tmp_path, SITE, deployed=swarm(first)).stack.services == first.stack.services
 
 
-def test_a_database_in_a_folder_of_code_keeps_its_owner_and_leaves_the_code_its_replicas(tmp_path):
+def test_a_database_in_a_code_folder_keeps_its_owner_and_does_not_limit_the_codes_replicas(tmp_path):
     volumes = {"app": [".:/app"], "db": ["./pg:/pg"]}
 
     translation = project(tmp_path, volumes, app={"user": "1000"}, db={"user": "70"})
@@ -142,7 +142,7 @@ def test_a_nested_mount_that_would_hide_files_is_deferred_until_their_writer_sto
         ({"elsewhere": ["other"]}, f"move {EXPORTS}-\\w+ a"),
     ],
 )
-def test_data_folders_stay_apart_on_an_older_node_and_on_two_nodes(tmp_path, given, step):
+def test_data_folders_are_not_shared_on_an_older_node_or_across_two_nodes(tmp_path, given, step):
     volumes = {**WRITER, "other": ["./data/exports:/in"]}
 
     translation = project(tmp_path, volumes, deployed=apart(tmp_path, volumes, is_down=True, **given))

@@ -92,7 +92,7 @@ def test_pasting_the_proposed_ownership_lists_ends_the_warnings_and_changes_no_s
     assert (pasted.stack.services, pasted.stack.configs) == (first.stack.services, first.stack.configs)
 
 
-def test_the_proposal_holds_in_a_clone_that_lacks_the_untracked_files(shop):
+def test_the_ownership_proposal_is_still_valid_in_a_clone_without_the_untracked_files(shop):
     commit(shop, {"d/code": "", "d/.env.example": ""})
     first = mounting(shop, "./d:/d", files={"d/.env": "", "d/dist/a": "", "d/app.db": SQLITE})
 
@@ -125,9 +125,7 @@ def test_a_deployed_file_that_the_clone_lacks_is_listed_as_data_only_by_a_patter
         ("/data", True, {"data": ["./d/*"]}),
     ],
 )
-def test_files_that_appear_in_a_data_volume_are_named_until_they_are_sent_into_it(
-    shop, target, is_tracked, lists
-):
+def test_new_local_files_in_a_data_folder_are_reported_until_they_are_sent(shop, target, is_tracked, lists):
     deployed = deployed_by(mounting(shop, f"./d:{target}"))
     (commit if is_tracked else write)(shop, {"d/index": "", "d/sub/a": "", "d/empty/": ""})
 
@@ -141,14 +139,14 @@ def test_files_that_appear_in_a_data_volume_are_named_until_they_are_sent_into_i
     assert [(notice_text(each), proposed(each)) for each in (pasted, listed)] == [("", {})] * 2
 
 
-def test_a_pattern_says_nothing_about_a_mount_inside_its_folder(shop):
+def test_an_ownership_pattern_does_not_apply_to_a_mount_inside_its_folder(shop):
     translation = mounting(shop, ".:/app", "./db:/db", top="x-swarmlet: {files: [./*]}")
 
     assert folder_names(container_of(translation)) == [container_of(translation).mounts[0].source]
     assert proposed(translation) == {"data": ["./db"]}
 
 
-def test_the_longest_pattern_decides_but_never_over_git(shop):
+def test_the_longest_ownership_pattern_wins_but_never_overrides_git(shop):
     commit(shop, {"d/storage/tracked": ""})
     files = {"d/storage/seed.db": SQLITE, "d/storage/other": "", "d/uploads/logo": "", "d/uploads/1": ""}
     top = "x-swarmlet: {data: [./d/storage/*], files: [./d/storage/*.db, ./d/uploads/logo*]}"
@@ -182,7 +180,7 @@ def test_a_deployed_marker_folder_is_kept_after_it_is_deleted_locally(shop):
     assert packed(mounting(shop, "./d:/d", deployed=deployed_by(first))) == packed(first)
 
 
-def test_a_secret_that_is_left_out_is_named_until_it_is_listed(shop):
+def test_an_omitted_secret_file_is_reported_until_it_is_listed(shop):
     commit(shop, {"d/code": ""})
     top = "secrets: {db: {file: d/db.txt}}\n"
     first = mounting(shop, "./d:/d", files={"d/db.txt": "hush"}, top=top)
@@ -260,7 +258,7 @@ def test_without_a_recorded_time_a_file_is_compared_with_when_its_config_was_sto
     assert packed(translation) == content
 
 
-def test_a_checkout_that_is_behind_removes_nothing_that_the_newer_files_may_need(shop):
+def test_an_outdated_checkout_removes_nothing_that_newer_deployed_files_may_need(shop):
     first = mounting(shop, "./d:/d:ro", files={"d/index": "needs new.js", "d/new.js": ""})
     (shop / "d/new.js").unlink()
     aged(shop / "d/index", "older", days=1)
@@ -284,7 +282,7 @@ def test_an_edit_without_git_in_a_read_only_folder_gets_no_notice(shop):
     assert (notice_text(translation), translation.mounts[0].endswith(", replacing a")) == ("", True)
 
 
-def test_a_long_list_names_the_folders_around_its_files(shop):
+def test_a_long_file_list_is_shortened_to_the_enclosing_folders(shop):
     paths = [shop / "users", *(shop / f"dist/js/{number}" for number in range(60)), shop / "dist/index"]
 
     assert short_names(shop, paths) == "dist/index, dist/js/, users"
@@ -318,7 +316,7 @@ LISTS = {"files": ["./a/*"], "data": ["./b c"]}
     ("mark", "encoding", "end"),
     [(b"", "utf-8", "\n"), (codecs.BOM_UTF8, "utf-8", "\r\n"), (codecs.BOM_UTF16_LE, "utf-16-le", "\r\n")],
 )
-def test_an_amended_file_keeps_all_its_bytes(before, after, mark, encoding, end):
+def test_adding_ownership_lines_preserves_the_rest_of_the_compose_file(before, after, mark, encoding, end):
     def saved(text):
         return mark + f"# 🐝 top\n{text}".replace("\n", end).encode(encoding)
 
@@ -326,7 +324,7 @@ def test_an_amended_file_keeps_all_its_bytes(before, after, mark, encoding, end)
 
 
 @pytest.mark.parametrize("text", ["x-all: &all [./x]\nx-swarmlet: {files: *all}\n", "a: |\n  no line end"])
-def test_a_file_is_not_amended_if_another_value_would_change(text):
+def test_ownership_lines_are_not_added_if_another_value_would_change(text):
     assert yaml.safe_load(text)
     assert amended(text.encode(), LISTS) is None
 
@@ -339,7 +337,7 @@ def test_tracked_code_is_sent_although_redis_was_once_started_in_its_folder(tmp_
     assert set(sent(translation)) == {"main.py"}
 
 
-def test_files_and_folders_that_are_only_named_like_logs_of_sqlite_are_sent(tmp_path):
+def test_files_and_folders_that_are_only_named_like_sqlite_journals_are_sent(tmp_path):
     names = {"restore", "restore-wal", "theme/style.css", "theme-journal/style.css"}
     commit(tmp_path / "shop", {f"d/{name}": "content" for name in names})
 
@@ -374,7 +372,7 @@ def test_a_volume_keeps_the_owner_that_a_colleague_has_deployed(tmp_path):
 
 
 @pytest.mark.parametrize(("mask", "before", "after"), [(0o022, 0o644, 0o664), (0o002, 0o664, 0o644)])
-def test_a_permission_that_the_umask_does_not_explain_is_deployed(shop, umask, mask, before, after):
+def test_a_permission_change_that_is_not_due_to_the_umask_is_deployed(shop, umask, mask, before, after):
     umask(mask)
     commit(shop, {"init/a.sql": "create table"})
     (shop / "init/a.sql").chmod(before)
@@ -385,7 +383,7 @@ def test_a_permission_that_the_umask_does_not_explain_is_deployed(shop, umask, m
 
 
 @pytest.mark.parametrize("is_inherited", [False, True])
-def test_a_volume_gets_the_group_that_its_folder_was_given(shop, monkeypatch, is_inherited):
+def test_a_volume_gets_the_group_of_its_source_folder(shop, monkeypatch, is_inherited):
     first = mounting(shop, "./init:/init", files={"init/a.sql": "create table"})
     container_of(first).configs[0].file.gid = "20"
     gid = (shop / "init").stat().st_gid

@@ -48,7 +48,7 @@ def test_ignored_uploads_added_after_a_deployment_are_not_sent(shop):
 
 
 @pytest.mark.parametrize(("has_git", "line"), [(True, "1 file, sent"), (False, "NOT sent")])
-def test_only_git_can_say_that_a_folder_for_data_has_files_of_the_project(shop, has_git, line):
+def test_a_data_folder_holds_project_files_only_if_git_tracks_them(shop, has_git, line):
     (commit if has_git else write)(shop, {"red/flows.json": "[]"})
 
     translation = mounting(shop, "./red:/data", files={"red/.sessions.json": "{}"})
@@ -56,7 +56,7 @@ def test_only_git_can_say_that_a_folder_for_data_has_files_of_the_project(shop, 
     assert line in (translation.mounts[0] if has_git else notice_text(translation))
 
 
-def test_without_git_a_likely_data_folder_stays_behind_unless_it_was_sent(shop):
+def test_without_git_a_likely_data_folder_is_not_sent_unless_it_was_sent_before(shop):
     files = {"storage/views/.gitignore": "", "storage/a": "", "www/uploads/a": "", "app/storage/s3.py": ""}
 
     translation = mounting(shop, ".:/app", files=files)
@@ -134,7 +134,9 @@ def test_deployed_uploads_stay_when_another_mount_covers_them(shop, cover):
     ("mode", "removes_untracked", "left"),
     [("ro", False, {"a"}), ("rw", False, {"a", "b", "uploads/1"}), ("rw", True, {"a", "uploads/1"})],
 )
-def test_without_git_nothing_is_removed_unasked_where_tasks_write(shop, mode, removes_untracked, left):
+def test_without_git_no_file_is_removed_from_a_writable_folder_unless_requested(
+    shop, mode, removes_untracked, left
+):
     deployed = deployed_by(mounting(shop, "./d:/d:ro", files={"d/a": "", "d/b": "", "d/uploads/1": ""}))
     (shop / "d/b").unlink()
     shutil.rmtree(shop / "d/uploads")
@@ -155,9 +157,7 @@ def test_a_commit_or_another_checkout_alone_changes_nothing(shop):
         assert packed(mounting(folder, "./d:/d", deployed=deployed_by(first))) == packed(first)
 
 
-def test_an_archive_after_down_lists_tracked_files_and_starts_a_generation_that_the_next_keeps(
-    shop, tmp_path
-):
+def test_the_first_archive_after_down_lists_tracked_files_and_starts_a_lasting_generation(shop, tmp_path):
     commit(shop, {".gitignore": "b", "d/a": "", "d/b": ""})
     after_down = mounting(shop, "./d:/d", deployed=deployed_folder())
     following = mounting(shop, "./d:/d", files={"d/a": "2"}, deployed=deployed_by(after_down))
@@ -169,7 +169,7 @@ def test_an_archive_after_down_lists_tracked_files_and_starts_a_generation_that_
 
 
 @pytest.mark.parametrize("added", [(), ("/srv/cache:/d/cache",)])
-def test_the_untracked_files_that_down_has_kept_return_also_beside_a_new_inner_mount(shop, added):
+def test_untracked_files_kept_by_down_are_restored_even_beside_a_new_nested_mount(shop, added):
     commit(shop, {".gitignore": ".env", "d/code": "1", "d/.env": "e"})
     running = deployed_by(mounting(shop, "./d:/d:ro"))
     after_down = replace(running, sources={}, archives={}, targets={})
@@ -179,7 +179,7 @@ def test_the_untracked_files_that_down_has_kept_return_also_beside_a_new_inner_m
     assert sent(translation) == {"code": b"1", ".env": b"e"}
 
 
-def test_the_untracked_files_of_all_archives_that_down_has_kept_of_a_folder_return(shop):
+def test_untracked_files_from_all_archives_of_a_folder_kept_by_down_are_restored(shop):
     commit(shop, {".gitignore": ".env", "d/code": "1", "d/a/.env": "a", "d/b/.env": "b"})
     services = (f"{name}: {{image: web, volumes: ['./d:/d:ro', '/srv:/d/{name}']}}" for name in "ab")
     running = deployed_by(translated(shop, f"services: {{{', '.join(services)}}}"))
@@ -220,7 +220,7 @@ def test_a_missing_external_volume_is_refused(shop, deployed, is_refused):
         translation.check_volumes(["web"])
 
 
-def test_stale_files_are_named_with_their_cause_and_no_database_is_to_be_removed(shop):
+def test_stale_files_are_reported_with_their_cause_without_advising_to_remove_a_database(shop):
     specs = list(mounting(shop, "./d:/d", files={"d/a": ""}).stack.services.values())
     node = a_node("a")
     node.description.volumes.folders.add(

@@ -84,7 +84,7 @@ async def test_too_old_engine_is_refused_with_the_required_api_version(engine: M
         await agreed_version(engine.url)
 
 
-async def test_version_is_agreed_on_anew_with_an_engine_that_was_replaced(
+async def test_the_api_version_is_renegotiated_after_the_engine_is_replaced(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     engine.newest = (1, 47)
@@ -125,14 +125,16 @@ async def test_other_http_server_is_reported_as_not_a_docker_engine(engine: Mock
         ("http://engine:2375", "http://engine:2375"),
     ],
 )
-def test_an_engines_address_may_be_short(given: str, meant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_short_engine_address_is_expanded_to_a_url(
+    given: str, meant: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("DOCKER_HOST", raising=False)
 
     assert engine_url(given) == meant
 
 
 @pytest.mark.parametrize("url", ["ssh://me@engine", "fd://", "tcp://engine", "tcp://engine:first"])
-async def test_an_address_that_cannot_be_used_is_named(url: str) -> None:
+async def test_an_unusable_engine_address_is_named_in_the_error(url: str) -> None:
     with pytest.raises(EngineUnusable, match=f"invalid engine address {url}: expected unix:///PATH or"):
         await agreed_version(url)
 
@@ -145,7 +147,7 @@ async def test_status_503_is_reported_as_unavailable_with_the_engines_message(en
 
 
 @pytest.mark.integration
-async def test_slow_answer_is_not_called_a_dead_engine(
+async def test_a_slow_response_is_not_reported_as_a_dead_engine(
     engine: MockEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(docker_connection, "REQUEST_TIMEOUT_SECONDS", 1.0)
@@ -178,7 +180,9 @@ async def test_plugins_that_users_installed_count_as_drivers(
     }
 
 
-async def test_pulls_keep_no_call_waiting(engine: MockEngine, runtime: DockerRuntime) -> None:
+async def test_image_pulls_do_not_block_other_engine_calls(
+    engine: MockEngine, runtime: DockerRuntime
+) -> None:
     pulling = threading.Semaphore(0)
 
     def pull(request: Request) -> None:
@@ -200,7 +204,7 @@ async def test_pulls_keep_no_call_waiting(engine: MockEngine, runtime: DockerRun
     await asyncio.gather(*pulls, return_exceptions=True)
 
 
-async def test_pull_that_is_cancelled_ends_for_the_engine_too(
+async def test_cancelling_a_pull_also_cancels_it_in_the_engine(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     begun, gone = threading.Event(), threading.Event()
@@ -264,7 +268,7 @@ async def test_a_pull_may_take_long_but_not_stall(
 
 
 @pytest.mark.integration
-async def test_newer_image_is_awaited_while_it_is_coming_but_not_when_it_stalls(
+async def test_a_newer_image_is_awaited_while_its_pull_progresses_but_not_when_it_stalls(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(docker_images, "RESPONSE_TIMEOUT_SECONDS", 2.0)
@@ -336,7 +340,7 @@ def task_of_digest() -> pb.Task:
     return task
 
 
-async def test_container_that_the_engine_makes_late_is_removed_when_nobody_wants_it(
+async def test_a_container_created_after_its_request_was_abandoned_is_removed(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     removed = threading.Event()
@@ -368,7 +372,7 @@ async def test_container_that_the_engine_makes_late_is_removed_when_nobody_wants
     assert await asyncio.to_thread(removed.wait, 10)
 
 
-async def test_no_registry_is_asked_for_an_image_that_is_given_by_its_id(
+async def test_no_registry_is_queried_for_an_image_given_by_its_id(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     image = f"sha256:{'4711' * 16}"
@@ -452,7 +456,7 @@ def parts(text: bytes) -> list[bytes]:
     return [TIME + piece for piece in pieces]
 
 
-async def test_long_line_is_one_line_however_the_engine_cut_it(
+async def test_a_long_log_line_is_reassembled_however_the_engine_split_it(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     line = json.dumps({"text": "x" * 3 * PART_BYTES}).encode()
@@ -470,7 +474,7 @@ async def test_long_line_is_one_line_however_the_engine_cut_it(
 
 
 @pytest.mark.parametrize("tty", [False, True])
-async def test_the_last_lines_are_counted_as_they_were_written(
+async def test_tail_counts_log_lines_as_they_were_written(
     engine: MockEngine, runtime: DockerRuntime, tty: bool
 ) -> None:
     lines = [b"1", b"2" * 5 * PART_BYTES, b"3", b"4" * 9 * PART_BYTES + b"end", b"5"]
@@ -487,7 +491,7 @@ async def test_the_last_lines_are_counted_as_they_were_written(
 
 
 @pytest.mark.parametrize("tty", [False, True])
-async def test_line_without_an_end_comes_in_pieces_of_a_bounded_size(
+async def test_an_unterminated_log_line_is_delivered_in_bounded_pieces(
     engine: MockEngine, runtime: DockerRuntime, tty: bool
 ) -> None:
     text = (bytes(range(ord("a"), ord("z") + 1)) * LINE_BYTES_MAX)[: 3 * LINE_BYTES_MAX + 5]
@@ -501,7 +505,7 @@ async def test_line_without_an_end_comes_in_pieces_of_a_bounded_size(
 
 
 @pytest.mark.parametrize("tty", [False, True])
-async def test_times_that_an_engine_tells_in_its_own_zone_are_understood(
+async def test_timestamps_in_the_engines_local_time_zone_are_parsed(
     engine: MockEngine, runtime: DockerRuntime, tty: bool
 ) -> None:
     line = b"x" * PART_BYTES + b"end"
@@ -515,7 +519,9 @@ async def test_times_that_an_engine_tells_in_its_own_zone_are_understood(
     assert record.data == line
 
 
-async def test_long_line_of_a_terminal_has_no_times_in_it(engine: MockEngine, runtime: DockerRuntime) -> None:
+async def test_a_long_terminal_log_line_contains_no_embedded_timestamps(
+    engine: MockEngine, runtime: DockerRuntime
+) -> None:
     line = b"x" * (2 * PART_BYTES) + b"end"
     sent = b"".join(parts(line + b"\r\n")) + TIME + b"next\r\n"
     engine.answers["GET /containers/c1/logs"] = lambda request: request.say(200, sent)
@@ -565,7 +571,7 @@ async def test_cancelling_an_exec_that_hangs_at_its_start_closes_the_connection(
     assert await asyncio.to_thread(gone.wait, 20)
 
 
-async def test_output_is_complete_of_a_command_that_leaves_some_of_its_input(
+async def test_exec_output_is_complete_if_the_command_leaves_input_unread(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     output = b"x" * 50_000
@@ -594,7 +600,7 @@ async def test_output_is_complete_of_a_command_that_leaves_some_of_its_input(
     assert read == output
 
 
-async def test_lookups_of_an_image_share_a_request_that_began_after_them(engine, runtime):
+async def test_concurrent_image_lookups_share_only_a_request_that_began_after_them(engine, runtime):
     has_arrived, may_answer = threading.Event(), threading.Event()
     ids = iter(["before the pull", "after the pull"])
 
@@ -632,7 +638,7 @@ async def test_calls_leave_no_socket_to_the_garbage_collector(runtime: DockerRun
         gc.enable()
 
 
-async def test_earlier_pulls_are_forgotten(
+async def test_records_of_old_pulls_expire(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.answers["POST /images/create"] = lambda request: request.stream(b"{}\r\n")

@@ -16,7 +16,7 @@ from swarmlet.runtime.docker.images.image_records import ImageRecords
 from tests.builders import a_node
 
 
-async def test_small_changes_and_hovering_around_the_limit_are_not_reported(monkeypatch):
+async def test_small_disk_usage_changes_and_oscillation_around_the_limit_are_not_reported(monkeypatch):
     async def info():
         return {"DockerRootDir": "/engine"}
 
@@ -30,7 +30,7 @@ async def test_small_changes_and_hovering_around_the_limit_are_not_reported(monk
     assert reports == [(500, False), (470, False), (105, False), (99, True), (125, False)]
 
 
-def test_a_rollback_makes_the_older_image_the_latest(tmp_path):
+def test_a_rollback_marks_the_older_image_as_the_most_recently_used(tmp_path):
     records = ImageRecords(pulled={"a": [], "b": [], "c": []})
     for image in "abaac":
         records.used_by("web", image)
@@ -42,7 +42,7 @@ def test_a_rollback_makes_the_older_image_the_latest(tmp_path):
     assert (loaded.needed_by(["web"]), loaded.needed_by(["db"])) == ({"a", "c"}, set())
 
 
-def test_the_image_of_the_rollback_is_kept_and_not_that_of_a_failed_release():
+def test_image_cleanup_keeps_the_rollback_image_and_not_that_of_a_failed_release():
     records = ImageRecords()
 
     for image, rollback in (("good", ""), ("broken", "good"), ("better", "good"), ("better", "")):
@@ -52,7 +52,7 @@ def test_the_image_of_the_rollback_is_kept_and_not_that_of_a_failed_release():
 
 
 @pytest.mark.parametrize(("images_free", "volumes_free"), [(50, 900), (900, 50)])
-async def test_with_containerds_store_its_disk_is_cleaned_and_the_fuller_one_reported(
+async def test_containerds_image_disk_is_cleaned_and_the_fuller_of_two_disks_is_reported(
     tmp_path, monkeypatch, images_free, volumes_free
 ):
     for pid, name in enumerate(("other", "engines")):

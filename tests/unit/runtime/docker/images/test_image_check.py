@@ -24,7 +24,7 @@ async def check(archive, passed):
         passed += chunk
 
 
-async def test_the_engine_gets_the_layers_and_none_of_the_senders_names():
+async def test_the_engine_receives_the_layers_but_none_of_the_senders_image_names():
     files, passed = classic(*LAYERS), bytearray()
     files["manifest.json"] = json.dumps([{"Config": "other.json", "RepoTags": ["traefik:v3"]}]).encode()
     files["../" + "long" * 40] = b"has an extended header"

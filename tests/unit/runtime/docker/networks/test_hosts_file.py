@@ -21,7 +21,7 @@ def a_network(name: str, address: str) -> pb.NetworkAttachment:
 
 
 @pytest.mark.parametrize("written", [LOCAL + INGRESS + OWN, LOCAL + OWN + INGRESS])
-async def test_a_program_finds_no_ingress_address_under_its_hostname(
+async def test_a_tasks_hostname_does_not_resolve_to_its_ingress_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str
 ) -> None:
     runtime = DockerRuntime("unix:///nowhere", owner="node1", hostname="host1")

@@ -102,7 +102,7 @@ async def test_a_manually_removed_network_is_recreated(node: Node) -> None:
     await node.until(lambda: "front" in node.engine.networks)
 
 
-async def test_a_network_without_a_share_is_created_after_a_delay_and_gets_its_range_later(
+async def test_a_network_without_an_address_share_is_created_after_a_delay_and_gets_its_range_later(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SHARE_SECONDS", 3600.0)

@@ -50,7 +50,7 @@ def fail_at(monkeypatch, number):
 
 
 @pytest.mark.parametrize("step", range(10))
-def test_an_installation_can_be_repeated_after_a_failure_at_any_step(tmp_path, monkeypatch, step):
+def test_installing_restored_data_can_be_repeated_after_a_failure_at_any_step(tmp_path, monkeypatch, step):
     filled = a_volume(tmp_path, "filled", NEW)
     data_path(filled).chmod(0o710)
     volume, kept = a_volume(tmp_path, "data", {}), a_volume(tmp_path, "kept", {})
@@ -142,7 +142,7 @@ async def test_a_reader_of_the_whole_folder_does_not_prevent_its_restore(tmp_pat
 
 
 @pytest.mark.parametrize("full", ["kept", "disk"])
-async def test_a_copy_that_would_fill_a_disk_is_not_begun(tmp_path, monkeypatch, full):
+async def test_a_copy_that_would_fill_a_disk_is_not_started(tmp_path, monkeypatch, full):
     node = Node(tmp_path)
     monkeypatch.setattr(
         shutil,
@@ -170,7 +170,7 @@ def after_each_copy(monkeypatch, act):
     monkeypatch.setattr(bound_volumes, "copy_directory", copy_and_act)
 
 
-async def test_a_reboot_during_the_copies_would_find_the_volume_unmarked(tmp_path, monkeypatch):
+async def test_the_volume_stays_unmarked_while_restored_data_is_being_copied(tmp_path, monkeypatch):
     node, marks = Node(tmp_path), []
     after_each_copy(monkeypatch, lambda: marks.append(read_mark(node.volumes["data"])))
 
@@ -180,7 +180,7 @@ async def test_a_reboot_during_the_copies_would_find_the_volume_unmarked(tmp_pat
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError, FailedPrecondition], ids=["cancelled", "used"])
-async def test_a_cancellation_or_a_new_user_during_the_copies_changes_nothing(tmp_path, monkeypatch, error):
+async def test_a_cancellation_or_a_new_mount_during_the_copy_changes_nothing(tmp_path, monkeypatch, error):
     node = Node(tmp_path)
     restore = asyncio.create_task(node.restore())
 
@@ -208,7 +208,7 @@ async def test_a_stopped_service_s_volume_inside_the_folder_is_not_reverted(tmp_
     assert files_in(node.disk) == NEW
 
 
-async def test_a_missing_folder_is_not_created_on_whatever_disk_is_there(tmp_path):
+async def test_a_missing_bind_folder_is_not_created_on_the_underlying_disk(tmp_path):
     node = Node(tmp_path)
     shutil.rmtree(node.disk)
 

@@ -28,7 +28,7 @@ async def test_all_named_and_all_pinned_volumes_are_listed(tmp_path):
     assert listed.names == sorted(names)
 
 
-async def test_every_folder_is_known_as_one_and_those_of_tasks_are_compared(tmp_path):
+async def test_all_project_folders_are_listed_and_those_of_running_tasks_are_checked_for_writes(tmp_path):
     names = [*(f"pr-{number}" for number in range(FOLDERS_MAX)), "shop", "stopped"]
     inventory = Inventory(engine_with(names, tmp_path, FOLDER_LABEL))
     inventory.mounted["task"] = {"shop": tmp_path}
@@ -39,7 +39,7 @@ async def test_every_folder_is_known_as_one_and_those_of_tasks_are_compared(tmp_
     assert [(folder.name, folder.is_written) for folder in last] == [("shop", False), ("stopped", True)]
 
 
-async def test_a_burst_of_new_volumes_takes_one_listing(tmp_path):
+async def test_a_burst_of_new_volumes_causes_one_listing(tmp_path):
     engine, changed, is_over = engine_with([], tmp_path), asyncio.Event(), asyncio.Event()
     names = [f"pr-{number}" for number in range(50)]
 

@@ -76,7 +76,7 @@ FILES = {
         ("/mnt/failed/db", False),
     ],
 )
-def test_a_path_is_shared_if_the_innermost_mount_around_it_is(tmp_path, path, expected):
+def test_a_path_is_shared_if_its_innermost_enclosing_mount_is_shared(tmp_path, path, expected):
     for name, text in FILES.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)

@@ -22,7 +22,7 @@ def source(tmp_path, monkeypatch):
     return tmp_path / "volume"
 
 
-async def test_a_new_path_is_made_and_a_repetition_changes_nothing(source, tmp_path):
+async def test_a_new_path_is_created_and_repeating_that_changes_nothing(source, tmp_path):
     for _ in range(2):
         await node_paths.install(source, tmp_path / "srv/db", "", [])
 
@@ -45,7 +45,7 @@ async def test_existing_files_are_moved_aside_only_on_request_and_if_unused(sour
     assert ((path / "rows").read_text(), (kept / "rows").read_text()) == ("imported", "present")
 
 
-async def test_a_path_stays_while_a_container_has_mounted_a_folder_in_it(source, tmp_path):
+async def test_a_path_is_not_replaced_while_a_container_mounts_a_folder_in_it(source, tmp_path):
     write(tmp_path, {"app/uploads/1": "present"})
     running = [{"Id": "1", "Mounts": [{"Source": str(tmp_path / "app/uploads")}]}]
 
@@ -53,7 +53,7 @@ async def test_a_path_stays_while_a_container_has_mounted_a_folder_in_it(source,
         await node_paths.install(source, tmp_path / "app", str(tmp_path / "kept"), running)
 
 
-async def test_a_link_to_another_disk_gets_the_data_there(source, tmp_path, monkeypatch):
+async def test_data_for_a_symlinked_path_is_written_to_the_links_target_disk(source, tmp_path, monkeypatch):
     monkeypatch.setattr(node_paths, "is_data_path", bool)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as disk:
         write(Path(disk), {"db/rows": "present"})

@@ -23,7 +23,7 @@ def files_of(volume):
     return [path.name for path in Path(volume["Mountpoint"]).iterdir()]
 
 
-def test_damaged_mark_still_marks_the_volume(tmp_path):
+def test_a_volume_with_a_corrupt_marker_file_still_counts_as_marked(tmp_path):
     volume = a_volume(tmp_path, "data")
     volume_files.write_mark(volume, MARK)
     (file,) = (path for path in (tmp_path / "data").iterdir() if path.is_file())
