@@ -149,7 +149,7 @@ async def test_a_page_catches_up_and_reconnects_after_the_browser_slept(
         page.errors.clear()
 
 
-async def test_a_session_that_ends_and_a_token_that_is_removed_log_open_pages_out(
+async def test_open_pages_are_logged_out_when_the_session_ends_or_the_token_is_removed(
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(websocket, "_CHECK_SECONDS", 0.1)
@@ -177,7 +177,7 @@ async def test_a_session_that_ends_and_a_token_that_is_removed_log_open_pages_ou
         page.errors.clear()
 
 
-async def test_pages_of_other_sites_change_nothing(browser: Browser) -> None:
+async def test_cross_site_pages_cannot_change_anything(browser: Browser) -> None:
     fixture = a_fixture("one")
     async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         async with following(browser, "data:text/html,<main id=main><h1>Win a prize</h1></main>") as other:
@@ -267,7 +267,7 @@ async def test_an_open_log_resumes_when_there_is_a_leader_again(browser: Browser
         assert "no leader" not in await page.run("document.body.innerText")
 
 
-async def test_an_open_service_shows_its_present_spec(browser: Browser) -> None:
+async def test_an_open_service_page_shows_the_current_spec(browser: Browser) -> None:
     fixture = a_fixture("one")
     async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         await page.click("Services", within="nav")
@@ -349,7 +349,7 @@ async def test_a_server_on_another_port_of_the_host_cannot_use_the_cookie_that_i
             await check_cookie_of("joe, viewer")
 
 
-async def test_a_node_does_not_show_the_failure_of_a_slot_that_runs_elsewhere(browser: Browser) -> None:
+async def test_a_node_page_omits_the_failure_of_a_slot_that_runs_elsewhere(browser: Browser) -> None:
     service, one, two = a_service("web"), a_node("one"), a_node("two")
     rejected, running = (a_task(service, 1, id=f"on-{node.id}", node_id=node.id) for node in (one, two))
     rejected.desired_state, rejected.status.state = pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_REJECTED
@@ -367,7 +367,7 @@ async def test_a_node_does_not_show_the_failure_of_a_slot_that_runs_elsewhere(br
             await page.sees("no such image")
 
 
-async def test_a_task_that_was_killed_as_unhealthy_is_not_said_to_lack_memory(browser: Browser) -> None:
+async def test_a_task_killed_as_unhealthy_is_not_reported_as_out_of_memory(browser: Browser) -> None:
     service = a_service("web")
     task = a_task(service, 1, pb.TASK_STATE_FAILED, desired=pb.TASK_STATE_SHUTDOWN, node_id="one")
     task.status.err, task.status.container_status.exit_code = "task: unhealthy", 137

@@ -28,7 +28,7 @@ async def showing(browser, path, *objects):
             yield pages, page
 
 
-async def test_a_rollback_that_a_colleague_has_made_meanwhile_is_refused(browser):
+async def test_a_rollback_is_refused_if_another_user_has_rolled_back_meanwhile(browser):
     async with showing(browser, "/services/web", a_service("web")) as (colleague, page):
         await colleague.log_in(**OPERATOR)
         await colleague.act("service update", id="web", image="bad:2")
@@ -42,7 +42,7 @@ async def test_a_rollback_that_a_colleague_has_made_meanwhile_is_refused(browser
         page.errors.clear()
 
 
-async def test_a_drain_names_its_outage_shows_its_progress_and_can_be_undone_from_the_problem(browser):
+async def test_a_drain_shows_its_outage_and_progress_and_can_be_undone_from_the_problem_entry(browser):
     db = a_service("db")
     db.spec.task_template.placement.constraints.append("node.hostname==two")
     task = a_task(db, node_id="two")
@@ -79,7 +79,7 @@ async def test_an_empty_node_offers_to_rebalance_services_of_one_replica(browser
         assert all(service.HasField("rebalance_asked") for service in pages.fixture.store.view.services)
 
 
-async def test_a_lost_manager_counts_no_tasks_and_is_demoted_before_its_removal(browser):
+async def test_a_lost_manager_shows_no_tasks_and_is_demoted_before_its_removal(browser):
     web, lost = a_service("web"), a_node("lost", state=pb.NODE_STATE_DOWN, role=pb.NODE_ROLE_MANAGER)
     lost.spec.labels["zone"] = "north"
     async with showing(browser, "/nodes?filter=north", web, lost, ended(web, lost)) as (_, page):
@@ -92,7 +92,7 @@ async def test_a_lost_manager_counts_no_tasks_and_is_demoted_before_its_removal(
         await page.sees("swarmlet node demote lost")
 
 
-async def test_a_crashing_release_is_shown_with_the_log_of_its_crash_and_on_a_phone(browser):
+async def test_a_crashing_release_is_shown_with_its_crash_log_on_desktop_and_phone(browser):
     web = a_service("web")
     web.spec.labels[STACK_LABEL], web.update_status.state = "shop", pb.UPDATE_STATE_PAUSED
     crashed = ended(web, ONE, pb.TASK_STATE_FAILED, error="exit 1")

@@ -75,7 +75,7 @@ async def change(
     await page.sees(f"{'Begun' if button == 'Drain' else 'Done'}: {command}")
 
 
-async def test_everything_can_be_done_from_the_page_and_shows_its_command_line(
+async def test_every_action_works_from_the_page_and_shows_its_command_line(
     browser: Browser, lab: Commands
 ) -> None:
     lab.swarmlet("node", "update", "--availability", "drain", "worker1")
@@ -177,7 +177,7 @@ async def test_everything_can_be_done_from_the_page_and_shows_its_command_line(
     assert {*done, "stack deploy", "service promote"} == {*ACTIONS}
 
 
-async def test_a_stack_is_edited_with_the_difference_shown_first(browser: Browser, lab: Commands) -> None:
+async def test_a_stack_edit_shows_the_diff_before_it_is_deployed(browser: Browser, lab: Commands) -> None:
     async with visiting(browser, lab) as page:
         await page.click("Stacks", within="nav")
         await page.click("shop", within="table")
@@ -245,7 +245,7 @@ async def test_a_broken_image_is_found_and_rolled_back_in_four_clicks(
         await page.sees("All is well")
 
 
-async def test_the_history_of_a_service_names_authors_and_leads_back_to_a_revision(
+async def test_a_services_history_shows_authors_and_can_restore_a_revision(
     browser: Browser, lab: Commands
 ) -> None:
     lab.create("blog", "blog:1", "sleep", "3600")
@@ -351,7 +351,7 @@ async def test_pages_name_a_down_node_and_show_stale_state_and_advice_without_qu
 
 
 @needs_packages
-def test_vendor_files_are_what_their_packages_make() -> None:
+def test_vendored_files_match_the_build_of_their_packages() -> None:
     # Node.js may be a package of Python's.
     path = f"{os.environ['PATH']}:{Path(sys.executable).parent}"
     made = subprocess.run(

@@ -14,7 +14,7 @@ MARKS = "[...document.querySelectorAll('.plot b')].map((each) => each.title).joi
 
 
 @pytest.mark.slow
-async def test_what_nodes_measure_is_plotted_with_the_deployments(browser: Browser, lab: Commands) -> None:
+async def test_node_metrics_are_plotted_with_deployment_markers(browser: Browser, lab: Commands) -> None:
     lab.swarmlet("service", "update", "--detach", "--no-resolve-image", "--image", "shop:2", "shop_web")
     async with visiting(browser, lab) as page:
         origin = await page.run("location.origin")

@@ -56,7 +56,7 @@ async def edit_the_image(page: Page) -> None:
     await page.write(text.replace("image:1", "image:2"))
 
 
-async def test_a_change_that_fails_after_its_dialog_was_closed_says_so(page: Page, monkeypatch) -> None:
+async def test_a_change_that_fails_after_its_dialog_was_closed_is_reported(page: Page, monkeypatch) -> None:
     is_due = fail_later(monkeypatch, "swarmlet.dashboard.actions.plan_rollback")
     await page.click("Roll back", within="header.page")
     await page.click("Roll back", within="dialog[open]")
@@ -69,7 +69,9 @@ async def test_a_change_that_fails_after_its_dialog_was_closed_says_so(page: Pag
     await page.sees(f"swarmlet stack rollback shop\n{FAILURE}", seconds=5)
 
 
-async def test_a_deployment_that_fails_after_its_editor_was_left_says_so(page: Page, monkeypatch) -> None:
+async def test_a_deployment_that_fails_after_its_editor_was_closed_is_reported(
+    page: Page, monkeypatch
+) -> None:
     is_due = fail_later(monkeypatch, "swarmlet.dashboard.stacks.carry_out")
     await edit_the_image(page)
     await page.click("Show the difference")
@@ -83,7 +85,7 @@ async def test_a_deployment_that_fails_after_its_editor_was_left_says_so(page: P
     await page.sees(FAILURE, seconds=5)
 
 
-async def test_a_file_stays_as_it_is_while_its_difference_is_computed(page: Page, monkeypatch) -> None:
+async def test_the_stack_file_cannot_change_while_its_diff_is_computed(page: Page, monkeypatch) -> None:
     is_pinning, is_pinned = asyncio.Event(), asyncio.Event()
 
     async def pin_image(*_: object) -> list[str]:

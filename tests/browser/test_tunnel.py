@@ -56,7 +56,7 @@ async def test_an_open_page_stays_logged_in_and_live(browser, lab, user):
                 page.errors.clear()
 
 
-async def test_the_tunnel_leaves_a_manager_that_is_demoted(browser, lab, user):
+async def test_the_tunnel_switches_away_from_a_demoted_manager(browser, lab, user):
     with user.link_to("manager3") as first, user.link_to("manager2") as second:
         user.swarmlet("-H", urls_of(first), "version")
         second.delay_seconds = 0.1

@@ -77,7 +77,7 @@ def refusal(client, copy, original):
     return f"the server at {address(copy)} is a copy of node {original} at {address(original)}"
 
 
-def test_a_copy_of_a_worker_runs_no_second_database_and_can_become_a_node_of_its_own(client):
+def test_a_cloned_worker_runs_no_second_database_and_can_rejoin_as_a_new_node(client):
     snapshot(client, "node2", "node3")
     client.sh("node2", f"echo new >{ORDERS}")
     until(lambda: orders(client) == "new", "the database answers")
@@ -97,7 +97,7 @@ def test_a_copy_of_a_worker_runs_no_second_database_and_can_become_a_node_of_its
     assert len(client.swarmlet("node ls -q").split()) == 3 and orders(client) == "new"
 
 
-def test_a_copy_of_the_only_manager_does_not_lead_even_after_a_reboot_without_the_original(client):
+def test_a_clone_of_the_only_manager_never_leads_even_after_a_reboot_without_the_original(client):
     snapshot(client, "node1", "node4")
 
     boot_copy(client, "node4")
@@ -128,7 +128,7 @@ def test_a_cloned_manager_takes_neither_the_address_nor_the_vote_of_the_original
     client.machines.destroy("node5")
 
 
-def test_a_manager_that_has_only_got_a_new_address_returns(client):
+def test_a_manager_whose_only_change_is_a_new_address_rejoins(client):
     machines = client.machines
     machines.power_off(["node3"])
     (machines.directory / "node3").rename(machines.directory / "node6")

@@ -96,7 +96,7 @@ def until_the_row_is_served(client):
     until(is_served, "the row is served", timeout=300, pause=2)
 
 
-def test_without_an_index_the_journal_names_the_command_that_brings_the_only_manager_back(client):
+def test_without_a_package_index_the_journal_names_the_command_that_repairs_the_only_manager(client):
     until(lambda: '"swarmlet node upgrade USER@HOST"' in journal(client), "advice", timeout=300, pause=2)
     assert "the host's Python has changed" in journal(client)
 
@@ -105,7 +105,7 @@ def test_without_an_index_the_journal_names_the_command_that_brings_the_only_man
     until_the_row_is_served(client)
 
 
-def test_with_an_index_the_daemon_comes_back_by_itself(client):
+def test_with_a_package_index_the_daemon_repairs_itself(client):
     python, machine = client.sh("node1", "python3 -V; uname -m").split()[1:]
     for name, content in wheels.collect(
         wheels.tested_versions(python, machine), client.sh("node1", TAGS).split()

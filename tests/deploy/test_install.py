@@ -124,7 +124,7 @@ def test_a_command_of_another_user_ends_when_its_client_is_gone(host):
     until(lambda: host.sh(count) == "0", "the command has ended")
 
 
-def test_as_docker_plain_docker_reaches_the_swarm_also_after_a_boot(host):
+def test_installed_as_docker_the_plain_docker_client_reaches_the_swarm_even_after_a_boot(host):
     host.sh(
         f"docker run -d --name plain --restart always -v /var/run/docker.sock:/var/run/docker.sock {IDLE}"
     )

@@ -167,7 +167,7 @@ def test_a_renamed_database_service_is_refused_without_remove_orphans(shop):
     shop.check("2")
 
 
-def test_a_server_with_an_unpinned_database_is_removed_only_once_that_has_moved(shop):
+def test_a_server_with_an_unpinned_database_is_removed_only_once_the_database_has_moved(shop):
     client = shop.client
     (client.directory / "stack.yaml").write_text(STACK)
     client.swarmlet("stack deploy --resolve-image never --detach=false -c stack.yaml old")

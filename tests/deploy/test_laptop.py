@@ -90,7 +90,7 @@ def test_a_sudo_that_wants_a_password_is_explained(client):
         )
 
 
-def test_five_commands_make_a_site(client, pebble):
+def test_five_commands_deploy_a_site_from_a_laptop(client, pebble):
     first, *others = (f"ann@{client.machines.address(name)}" for name in NODES)
     (client.directory / "shop.yml").write_text(STACK)
     router_image.write(traefik.program(), client.directory / "traefik.tar")
@@ -111,7 +111,7 @@ def test_five_commands_make_a_site(client, pebble):
     assert pebble.orders == [SHOP]
 
 
-def test_a_task_that_takes_all_memory_is_the_one_that_dies(client, pebble):
+def test_a_task_that_exhausts_memory_is_the_process_that_gets_killed(client, pebble):
     programs = "systemctl show -p MainPID swarmlet docker ssh; docker ps -q"
     before = client.sh("node1", programs)
     client.swarmlet(

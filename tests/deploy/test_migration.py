@@ -116,7 +116,7 @@ def test_a_dry_run_needs_no_swarm_and_lists_what_would_not_carry_over(client, wr
 
 
 @pytest.mark.slow
-def test_the_first_host_leaves_dockers_swarm_working(client, writer):
+def test_moving_the_first_host_leaves_dockers_swarm_working(client, writer):
     command = f"swarm init {MOVE} --dispatcher-heartbeat 10s {host(client, 'host1')}"
     interrupt(client, command, "draining", "demoting", "left Docker's swarm")
 
@@ -161,7 +161,7 @@ def test_the_database_moves_with_its_host(client, writer, site):
 
 
 @pytest.mark.slow
-def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer, site):
+def test_moving_the_last_host_ends_dockers_swarm_and_keeps_every_row(client, writer, site):
     command = f"node add {MOVE} {host(client, 'host3')}"
     site.wait_until_served("host2")
     assert "shop_files would get an empty volume at /unnamed" in client.swarmlet(command, status=1)

@@ -60,7 +60,7 @@ def versions_on(client, name):
     return dict(line.replace("_", "-").split("==") for line in lines)
 
 
-def test_the_locks_of_dpkg_and_of_the_lists_are_waited_for(client):
+def test_installation_waits_for_the_dpkg_and_apt_list_locks(client):
     install_other_version(client)
     # The lists are needed once the package is not in the cache, and a source on the disk provides it.
     client.sh(
@@ -91,13 +91,13 @@ def test_the_locks_of_dpkg_and_of_the_lists_are_waited_for(client):
     assert command.returncode == 0 and "Swarm initialized" in output, output
 
 
-def test_a_host_gets_the_tested_versions_whatever_the_laptop_has(client):
+def test_a_host_gets_the_tested_package_versions_regardless_of_the_laptops(client):
     python, machine = client.sh("node1", "python3 -V; uname -m").split()[1:]
 
     assert versions_on(client, "node1") == wheels.tested_versions(python, machine)
 
 
-def test_no_host_is_changed_if_one_has_an_old_python_or_the_snaps_engine(client):
+def test_no_host_is_changed_if_one_has_an_old_python_or_docker_from_snap(client):
     client.boot("node4")
     client.sh("node3", UBUNTU_22_04)
     client.sh("node4", SNAP)
@@ -112,7 +112,7 @@ def test_no_host_is_changed_if_one_has_an_old_python_or_the_snaps_engine(client)
     assert [client.sh(name, STATE) for name in others] == before
 
 
-def test_without_any_index_a_host_gets_the_laptops_versions_and_a_warning(client):
+def test_without_a_package_index_a_host_gets_the_laptops_versions_and_a_warning(client):
     wheelhouse = client.directory / "wheelhouse"
     wheelhouse.mkdir()
     tags = client.sh(

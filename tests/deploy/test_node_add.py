@@ -48,7 +48,7 @@ def test_init_continues_after_a_broken_connection_and_selects_its_context(client
     assert client.sh("node1", STATE) == before
 
 
-def test_a_shared_connection_from_before_the_user_joined_the_group_is_replaced(client):
+def test_a_shared_ssh_connection_from_before_the_user_joined_the_group_is_replaced(client):
     client.add_user("node1", "ann")
     listing = f"-H ssh://ann@{client.machines.address('node1')} node ls"
     assert "join the group swarmlet" in client.swarmlet(listing, 1)
@@ -73,7 +73,7 @@ def test_a_host_of_another_swarm_and_a_user_without_sudo_are_refused(client):
     assert "another swarm" in client.swarmlet(f"swarm init --context new {host(client, 2)}", 1)
 
 
-def test_a_new_manager_enters_the_context_and_a_second_run_changes_nothing(client):
+def test_a_new_manager_is_added_to_the_context_and_a_second_run_changes_nothing(client):
     client.swarmlet(f"-H ssh://{host(client, 2)} swarm leave --force")
     add = f"node add --role manager {SHARED_KERNEL} {host(client, 2)}"
 

@@ -108,7 +108,7 @@ def client():
 
 
 @pytest.mark.parametrize("set_up", [by_hand_with_0_1, by_a_colleague_with_0_2])
-def test_nodes_are_upgraded_one_by_one_keeping_their_specs_and_all_requests(client, set_up):
+def test_nodes_are_upgraded_one_by_one_without_changing_specs_or_losing_requests(client, set_up):
     manager, worker = map(client.machines.address, NODES)
     user = set_up(client, manager, worker)
     for name in NODES:
@@ -156,7 +156,7 @@ def test_nodes_are_upgraded_one_by_one_keeping_their_specs_and_all_requests(clie
     ["0de3fd11", "216062fb", "260df056", "c7be2a5a", "828cfa1c", "5497ce71", "99089e0f", "6be63cee"],
     ids=["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10"],
 )
-def test_a_project_keeps_its_images_uploads_and_backups(client, release, tmp_path):
+def test_a_project_keeps_its_images_uploads_and_backups_through_an_upgrade(client, release, tmp_path):
     manager, worker = map(client.machines.address, NODES)
     try:
         restic.write_image(tmp_path / "restic.tar")

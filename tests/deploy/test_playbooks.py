@@ -194,7 +194,7 @@ def test_a_removed_node_is_forgotten_and_leaves_no_file(
     assert site.containers("node3") == set()
 
 
-def test_a_new_manager_makes_no_swarm_beside_that_of_the_workers(site: AnsibleSwarm) -> None:
+def test_a_new_manager_does_not_create_a_second_swarm_beside_the_workers_swarm(site: AnsibleSwarm) -> None:
     # Last, since it replaces the inventory.
     output = AnsibleSwarm(site.machines, ["node3"], ["node2"]).play("site", "--limit", "node3", status=2)
 

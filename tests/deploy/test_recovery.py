@@ -143,7 +143,7 @@ def story(tmp_path_factory):
             yield Story(client, pebble, garage)
 
 
-def test_a_shop_is_backed_up_by_its_schedule_under_load_and_loses_its_servers(story):
+def test_an_application_is_backed_up_on_schedule_under_load_before_its_servers_are_lost(story):
     client, garage = story.client, story.garage
     story.boot(OLD)
     for name, text in {
@@ -185,7 +185,7 @@ def test_a_shop_is_backed_up_by_its_schedule_under_load_and_loses_its_servers(st
 
 
 @pytest.mark.parametrize("wrong", ["RESTIC_PASSWORD", "SWARMLET_BACKUP_PASSPHRASE"])
-def test_wrong_credentials_are_named_and_make_no_swarm(story, wrong):
+def test_wrong_credentials_are_reported_and_no_swarm_is_created(story, wrong):
     if wrong == "RESTIC_PASSWORD":
         story.boot(NEW)
     (story.client.directory / "wrong.env").write_text(
@@ -197,7 +197,7 @@ def test_wrong_credentials_are_named_and_make_no_swarm(story, wrong):
     assert "Swarm: inactive" in story.client.sh(NEW[0], "swarmlet system info")
 
 
-def test_one_command_brings_the_shop_back_even_if_it_is_interrupted(story):
+def test_one_command_restores_the_application_even_if_it_is_interrupted(story):
     client = story.client
     with client.start(story.restore()) as interrupted:
         seen = []
@@ -231,7 +231,7 @@ def test_one_command_brings_the_shop_back_even_if_it_is_interrupted(story):
         assert restic.PASSPHRASE not in client.sh(name, "journalctl -a") + output
 
 
-def test_a_further_run_keeps_new_data_and_schedules_stay_paused_until_they_are_resumed(story):
+def test_a_repeated_restore_keeps_new_data_and_schedules_stay_paused_until_resumed(story):
     client, database = story.client, postgres.Writer(story.addresses(NEW))
     snapshots = story.began("dump")
     database.query("insert into rows values (-1)")

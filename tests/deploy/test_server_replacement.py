@@ -63,7 +63,7 @@ def test_after_a_further_power_loss_the_swarm_accepts_changes_and_a_new_node(sit
     site.wait_until_served("node1", "node2", "node4")
 
 
-def test_a_node_that_the_majority_or_a_volume_needs_is_not_removed(site):
+def test_a_node_needed_for_quorum_or_by_a_volume_is_not_removed(site):
     client = site.client
     assert "no majority without node2" in client.swarmlet("node rm --uninstall node2", 1)
     client.machines.boot("node3")

@@ -71,7 +71,7 @@ def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing() -> None:
 @pytest.mark.deploy
 @pytest.mark.root
 @pytest.mark.timeout(600)
-def test_only_a_host_without_an_engine_is_given_one_and_nothing_is_removed_for_it() -> None:
+def test_an_engine_is_installed_only_on_a_host_without_one_and_no_package_is_removed() -> None:
     with bare_site(["node1"]) as site:
         run = functools.partial(site.machines.run, "node1")
         offer = functools.partial(run, "sh", "-s", "lab-engine", stdin=(HERE / "offer.sh").read_bytes())

@@ -193,7 +193,7 @@ def test_the_first_host_is_refused_until_blocking_docker_services_are_fixed(
     until(lambda: "1/1" in client.swarmlet("service ls --filter name=s_moved"), "s_moved runs", pause=2)
 
 
-def test_a_deployment_to_docker_half_way_stops_the_next_move(client, services):
+def test_a_deployment_to_docker_during_the_migration_blocks_the_next_host_move(client, services):
     deploy_to_docker(client, {"moved": services["moved"]})
 
     output = move(client, "host3", status=1)
@@ -203,7 +203,7 @@ def test_a_deployment_to_docker_half_way_stops_the_next_move(client, services):
     until(lambda: not any(client.sh(n, "docker ps -qf name=s_moved") for n in ("host1", "host3")), "it stops")
 
 
-def test_a_volume_without_a_name_moves_once_its_files_are_in_a_named_one(client, services):
+def test_an_anonymous_volume_moves_once_its_files_are_in_a_named_volume(client, services):
     output = move(client, "host3", status=1)
 
     volume = re.search(r"copy them from volume (\w+) on host3", output)[1]
@@ -236,7 +236,7 @@ def test_all_hosts_go_back_to_docker_and_the_move_begins_again(client, services)
     assert "host3" in client.swarmlet("node ls --filter node.label=disk=ssd")
 
 
-def test_the_last_host_ends_dockers_swarm(client, writer):
+def test_moving_the_last_host_ends_dockers_swarm(client, writer):
     assert "all services run in Swarmlet" in move(client, "host1")
 
     wait_for_rows(writer)

@@ -47,7 +47,7 @@ async def test_a_prune_spares_excluded_used_and_local_networks(private_engine, e
 
 
 @pytest.mark.parametrize("how", ["create", "connect"])
-async def test_a_container_is_recreated_from_its_description(private_engine, front, how):
+async def test_a_container_can_be_recreated_from_its_inspect_output(private_engine, front, how):
     config = {"Image": IMAGE, "Cmd": ["sleep", "60"], "HostConfig": {"NetworkMode": "front"}}
     async with an_api(front, runtime="docker", engine_url=private_engine.url) as api:
 

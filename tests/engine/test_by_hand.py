@@ -120,7 +120,7 @@ async def by_hand(act: Callable[[], object]) -> None:
     await asyncio.to_thread(act)
 
 
-async def test_container_restarted_by_hand_does_not_run_on_beside_its_replacement(
+async def test_a_manually_restarted_container_does_not_keep_running_beside_its_replacement(
     node: Node, client: docker.APIClient
 ) -> None:
     first, second = node.task(), node.task()
@@ -151,7 +151,7 @@ async def test_container_started_by_hand_is_stopped_if_its_desired_state_is_read
     await eventually(node.only(first))
 
 
-async def test_paused_container_ends_when_it_is_told_to(node: Node, client: docker.APIClient) -> None:
+async def test_a_paused_container_can_be_stopped(node: Node, client: docker.APIClient) -> None:
     task = node.task()
     node.wish(task, pb.TASK_STATE_RUNNING)
     container = await node.reached(task, pb.TASK_STATE_RUNNING)
@@ -163,7 +163,7 @@ async def test_paused_container_ends_when_it_is_told_to(node: Node, client: dock
     await eventually(node.only())
 
 
-async def test_container_that_was_started_while_the_daemon_was_away_is_stopped(
+async def test_a_container_started_while_the_daemon_was_down_is_stopped(
     node: Node, client: docker.APIClient, daemon: Daemon
 ) -> None:
     task = node.task()
@@ -181,7 +181,7 @@ async def test_container_that_was_started_while_the_daemon_was_away_is_stopped(
     await eventually(node.only())
 
 
-async def test_task_of_a_service_made_anew_waits_for_the_end_of_the_removed_one(
+async def test_a_task_of_a_recreated_service_waits_for_the_removed_services_task_to_end(
     node: Node, client: docker.APIClient
 ) -> None:
     begun = datetime.now(UTC)

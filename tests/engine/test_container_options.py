@@ -194,7 +194,7 @@ async def test_gpus_flag_without_a_driver_fails_the_task_with_the_reason(
         await controller.start()
 
 
-async def test_option_that_the_engine_would_leave_out_is_refused(
+async def test_an_option_that_the_engine_would_ignore_is_refused(
     command_line: FakeDaemon, runtime: DockerRuntime, client: docker.APIClient
 ) -> None:
     if tuple(int(part) for part in client.api_version.split(".")) >= (1, 45):
@@ -205,7 +205,9 @@ async def test_option_that_the_engine_would_leave_out_is_refused(
         await runtime.controller(task, RESOURCES, no_progress).prepare()
 
 
-async def test_programs_run_from_a_tmpfs_with_exec(command_line: FakeDaemon, runtime: DockerRuntime) -> None:
+async def test_programs_can_run_from_a_tmpfs_mounted_with_the_exec_option(
+    command_line: FakeDaemon, runtime: DockerRuntime
+) -> None:
     options = {"SizeBytes": 1 << 20, "Mode": 0o1770, "Options": [["exec"]]}
     given = {"Type": "tmpfs", "Target": "/scratch", "TmpfsOptions": options}
     task = task_of(command_line, IMAGE, "sh", "-c", "cat /proc/mounts")
@@ -218,7 +220,7 @@ async def test_programs_run_from_a_tmpfs_with_exec(command_line: FakeDaemon, run
     assert to_docker(task.spec.container_spec.mounts[0]) == given
 
 
-async def test_a_task_never_gets_a_volume_with_other_options(
+async def test_a_task_never_gets_an_existing_volume_with_different_options(
     command_line: FakeDaemon, runtime: DockerRuntime, client: docker.APIClient, tmp_path: Path
 ) -> None:
     def reader(volume: str, place: str) -> pb.Task:

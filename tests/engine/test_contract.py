@@ -78,7 +78,7 @@ async def engine(url):
         await engine.close()
 
 
-async def test_a_container_that_has_not_started_takes_a_stop_but_no_signal(engine):
+async def test_an_unstarted_container_accepts_a_stop_but_no_signal(engine):
     container = await engine.create()
 
     await engine.call(APIClient.stop, container, timeout=0)
@@ -138,7 +138,7 @@ async def test_a_forced_removal_kills_without_a_stop_signal(engine):
     assert await status_of(engine.call(APIClient.kill, container, "SIGTERM")) == 404
 
 
-async def test_health_is_an_event_and_a_part_of_the_state(engine):
+async def test_health_is_reported_as_an_event_and_in_the_container_state(engine):
     container = await engine.run(Healthcheck={"Test": ["CMD", "true"], "Interval": 5 * 10**8})
 
     await engine.events_until("health_status: healthy")

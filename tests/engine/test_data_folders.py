@@ -62,7 +62,7 @@ async def test_new_data_folders_are_empty_and_belong_to_the_program(run):
 
 
 @pytest.mark.slow
-async def test_a_subfolder_s_volume_gets_its_files_and_its_place_in_a_read_only_folder(run):
+async def test_a_subfolder_volume_gets_its_files_and_a_mount_point_in_a_read_only_folder(run):
     await run("busybox mkdir /data/old; echo report >/data/old/file", ("data", "/data", {}))
     inner = {"read_only": True, "volume_options": {"labels": {INNER_LABEL: ""}}}
     folders = ("data", "/d", {"read_only": True}), ("old", "/d/old", inner), ("new", "/d/a/new", inner)

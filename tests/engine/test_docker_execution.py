@@ -44,7 +44,9 @@ async def test_command_returns_separate_streams_and_its_exit_code(daemon: Daemon
     assert exit_code == 3
 
 
-async def test_command_with_a_terminal_is_resized_and_ends_with_its_user(daemon: Daemon) -> None:
+async def test_a_command_with_a_terminal_is_resized_and_ends_when_its_client_disconnects(
+    daemon: Daemon,
+) -> None:
     controller = await started(daemon(), make_task("sleep", "60"))
     spec = pb.ExecSpec(
         command=["sh", "-c", "read line; busybox stty size; exec sleep 4711"], tty=True, stdin=True
@@ -70,7 +72,7 @@ async def test_command_with_a_terminal_is_resized_and_ends_with_its_user(daemon:
     await eventually(is_alone)
 
 
-async def test_detached_command_runs_by_itself(daemon: Daemon) -> None:
+async def test_a_detached_command_runs_in_the_background(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("sh", "-c", "until [ -e /done ]; do sleep 0.1; done"))
 
     await controller.execute_detached(pb.ExecSpec(command=["touch", "/done"], detach=True))

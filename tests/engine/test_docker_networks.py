@@ -45,7 +45,7 @@ def made(client: docker.APIClient, network_id: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("name", "driver"), [("host", "host"), ("none", "null"), ("bridge", "bridge")])
-async def test_tasks_can_be_on_the_networks_that_every_engine_has(
+async def test_tasks_can_use_the_engines_predefined_networks(
     daemon: Daemon, client: docker.APIClient, name: str, driver: str
 ) -> None:
     runtime = daemon()
@@ -57,7 +57,7 @@ async def test_tasks_can_be_on_the_networks_that_every_engine_has(
     assert [each["Name"] for each in client.networks(names=[f"^{name}$"])] == [name]
 
 
-async def test_a_network_comes_with_its_first_task_and_goes_with_its_last(
+async def test_a_network_is_created_with_its_first_task_and_removed_with_its_last(
     daemon: Daemon, client: docker.APIClient
 ) -> None:
     runtime = daemon()
@@ -85,7 +85,7 @@ async def test_a_task_is_on_all_of_its_networks(daemon: Daemon, client: docker.A
     assert [made(client, each.id) for each in found] == [[], [], []]
 
 
-async def test_a_preparation_that_was_cut_short_is_completed_by_the_next_daemon(
+async def test_an_interrupted_task_preparation_is_completed_by_the_next_daemon(
     daemon: Daemon, client: docker.APIClient
 ) -> None:
     found = [local_bridge(f"net-{name}", f"net-{name}") for name in ("here", "late")]

@@ -62,7 +62,7 @@ async def docker(private_engine: PrivateEngine, tmp_path: Path) -> AsyncIterator
     await api.stop()
 
 
-async def test_containers_are_run_and_entered(docker: Docker, tmp_path: Path) -> None:
+async def test_docker_run_and_exec_work_through_the_swarm_socket(docker: Docker, tmp_path: Path) -> None:
     data = os.urandom(300_000)
     (tmp_path / "file").write_bytes(data)
 
@@ -89,7 +89,7 @@ async def test_images_are_built(docker: Docker, tmp_path: Path) -> None:
         await docker("rmi", "greeter")
 
 
-async def test_commands_say_what_they_say_on_dockers_own_swarm(
+async def test_docker_commands_print_the_same_output_as_on_dockers_own_swarm(
     private_engine: PrivateEngine, tmp_path: Path
 ) -> None:
     """A selection: `python -m tests.side_by_side` types every command with every flag."""

@@ -55,7 +55,7 @@ async def test_task_runs_and_completes(daemon: Daemon) -> None:
     ]
 
 
-async def test_exit_code_fails_the_task(daemon: Daemon) -> None:
+async def test_a_nonzero_exit_code_fails_the_task(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("sh", "-c", "exit 3"))
 
     with pytest.raises(TaskFailed, match=r"task: non-zero exit \(3\)"):
@@ -64,7 +64,7 @@ async def test_exit_code_fails_the_task(daemon: Daemon) -> None:
     assert status_of(controller).exit_code == 3
 
 
-async def test_image_that_nobody_has_is_rejected(daemon: Daemon) -> None:
+async def test_a_task_with_a_nonexistent_image_is_rejected(daemon: Daemon) -> None:
     output: list[str] = []
     controller = daemon().controller(make_task("true", image=f"{REGISTRY}/none:9"), RESOURCES, output.append)
 
@@ -211,7 +211,7 @@ async def test_remove_leaves_nothing(daemon: Daemon, client: docker.APIClient) -
         client.inspect_container(container_id)
 
 
-async def test_leftovers_of_another_owner_are_not_ours(daemon: Daemon, engine_url: str) -> None:
+async def test_leftover_containers_of_another_owner_are_ignored(daemon: Daemon, engine_url: str) -> None:
     first = daemon()
     task = make_task("sleep", "600", stop_signal="SIGKILL")
     await started(first, task)
@@ -319,7 +319,7 @@ async def test_secrets_are_files_in_memory_and_not_in_the_engine(
     assert await output_of(controller) == "hush\n440\nkey=value"
 
 
-async def test_a_secret_is_also_a_variable_on_request(daemon: Daemon) -> None:
+async def test_a_secret_is_also_exposed_as_a_variable_on_request(daemon: Daemon) -> None:
     task = make_task("sh", "-c", 'echo "[$PASSWORD]"')
     task.spec.container_spec.secrets.add(secret_id="s1", secret_name="pw", env=["PASSWORD"])
     resources = TaskResources(secrets={"s1": pb.Secret(spec=pb.SecretSpec(data=b"hush {{.Task.ID}}\n"))})
@@ -410,7 +410,7 @@ async def test_many_containers_start_at_once(daemon: Daemon) -> None:
     assert len({status_of(controller).pid for controller in controllers}) == 10
 
 
-async def test_end_that_happened_while_the_engine_was_dead_is_not_missed(
+async def test_a_task_exit_while_the_engine_was_down_is_not_missed(
     private_engine: PrivateEngine,
 ) -> None:
     runtime = DockerRuntime(private_engine.url, owner="engine-killer", hostname="host1")

@@ -96,7 +96,7 @@ def a_writer() -> pb.Task:
     return task
 
 
-async def test_a_single_writer_waits_for_a_living_writer_and_not_for_a_stale_entry(runtime, small_disk):
+async def test_a_single_writer_waits_for_a_live_writer_but_not_for_a_stale_engine_entry(runtime, small_disk):
     old = await started(runtime, a_writer())
     new = await prepared(runtime, a_writer())
     starting = asyncio.create_task(new.start())
@@ -133,7 +133,7 @@ async def test_a_read_only_disk_is_reported_until_it_can_be_written(runtime, sma
     await described_disk(runtime, "")
 
 
-async def test_a_disk_that_is_read_only_for_the_daemon_alone_has_no_fault(runtime, monkeypatch):
+async def test_a_disk_that_is_read_only_just_for_the_daemon_is_not_reported_as_faulty(runtime, monkeypatch):
     monkeypatch.setattr(write_check, "try_writing", lambda _: errno.EROFS)
     await runtime.descriptions.get()
 

@@ -90,7 +90,7 @@ def serving(lab: Commands, server: str) -> Iterator[None]:
         yield
 
 
-def test_tasks_that_the_engine_or_the_host_ended_come_back_without_using_up_attempts(lab: Commands) -> None:
+def test_tasks_ended_by_the_engine_or_host_restart_without_using_up_restart_attempts(lab: Commands) -> None:
     policy = ("--detach", "--restart-condition", "on-failure", "--restart-max-attempts", "1")
     policy += ("--restart-delay", "1s")
     lab.create("web", *policy, "--stop-grace-period", "20s", *POLITE)
@@ -113,7 +113,7 @@ def test_tasks_that_the_engine_or_the_host_ended_come_back_without_using_up_atte
     come_back("task: ended when its node lost power or crashed")
 
 
-def test_a_job_that_ends_while_the_daemon_is_away_is_complete(lab: Commands) -> None:
+def test_a_job_that_ends_while_the_daemon_is_down_is_complete(lab: Commands) -> None:
     script = 'trap "exit 0" HUP; echo ready; sleep 3600 & wait'
     lab.swarmlet(*JOB, "--name", "once", "--detach", IMAGE, "sh", "-c", script)
     (container,) = until_ready(lab, "once")
@@ -131,7 +131,7 @@ def test_a_job_that_ends_while_the_daemon_is_away_is_complete(lab: Commands) -> 
     assert states() == [("Complete", "")]
 
 
-def test_a_task_says_that_it_ran_out_of_memory_or_what_its_health_check_said(lab: Commands) -> None:
+def test_a_task_reports_an_oom_kill_or_its_health_check_output(lab: Commands) -> None:
     once = ("--detach", "--restart-condition", "none")
     glutton = (IMAGE, "busybox", "awk", 'BEGIN {s = "x"; while (1) s = s s}')
     lab.create("fat", *once, "--limit-memory", "16m", "--memory-swap", "0", *glutton)
@@ -153,7 +153,7 @@ def test_status_reports_a_killed_child_of_a_task_that_keeps_running(lab: Command
     assert not lab.errors("parent")
 
 
-def test_logs_continue_after_a_prune_and_scaling_to_zero_waits(lab: Commands) -> None:
+def test_logs_stay_readable_after_a_prune_and_scaling_to_zero_waits_for_tasks_to_stop(lab: Commands) -> None:
     script = 'trap "sleep 3; exit 0" TERM; echo ready; sleep 3600 & wait'
     lab.create("slow", "--stop-grace-period", "30s", IMAGE, "sh", "-c", script)
     lab.swarmlet("service", "update", "--force", "slow")
@@ -197,7 +197,7 @@ def test_tasks_use_a_network_of_a_plugin(lab: Commands) -> None:
         lab.until(lambda: not client.networks(names=["own"]), "the network is gone with its task")
 
 
-def test_tasks_on_an_overlay_ask_the_name_servers_of_the_engine(lab: Commands) -> None:
+def test_tasks_on_an_overlay_use_the_engines_name_servers(lab: Commands) -> None:
     host_files.configure_engine(cluster.Lab.load(lab.directory), NODE, {"dns": ["127.0.0.53"]})
     stop_daemon(lab)
     lab.lab("start", NODE)

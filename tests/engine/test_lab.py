@@ -28,7 +28,7 @@ def docker_lab(engine_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Com
         assert not client.images.list(name=example.IMAGE)
 
 
-def test_power_loss_takes_the_nodes_containers_and_no_others(docker_lab: Commands) -> None:
+def test_a_power_loss_kills_only_that_nodes_containers(docker_lab: Commands) -> None:
     docker_lab.create("sleepers", example.image(), "sleep", "3600", replicas=3)
     here = Lab.load(docker_lab.directory)
     victim = next(name for name in docker_lab.status() if name != docker_lab.leader())

@@ -75,7 +75,7 @@ def test_the_command_says_that_hidden_containers_get_no_port_check(laptop):
 @pytest.mark.parametrize(
     "wrapper", [OTHER_NETWORK, OTHER_NETWORK_WITH_BRIDGE], ids=["alone", "second engine"]
 )
-def test_a_lab_runs_processes_if_the_containers_are_out_of_reach(laptop, wrapper):
+def test_a_lab_uses_the_process_runtime_if_containers_are_unreachable(laptop, wrapper):
     laptop.wrapper = wrapper
 
     output = laptop.up()
@@ -84,7 +84,7 @@ def test_a_lab_runs_processes_if_the_containers_are_out_of_reach(laptop, wrapper
 
 
 @pytest.mark.slow
-def test_a_lab_that_is_told_to_use_such_an_engine_warns_of_its_ports(laptop):
+def test_a_lab_forced_to_use_an_engine_with_unreachable_containers_warns_about_ports(laptop):
     laptop.wrapper = OTHER_NETWORK
 
     output = laptop.up("--runtime", "docker")

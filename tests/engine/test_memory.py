@@ -33,7 +33,7 @@ def large_processes(monkeypatch):
     return total
 
 
-async def test_tasks_without_protected_neighbours_rank_like_programs_of_the_host(runtime):
+async def test_tasks_without_protected_neighbours_get_the_oom_rank_of_host_programs(runtime):
     assert await adjustments(runtime, make_task("sleep", "600")) == [0]
 
 
@@ -47,7 +47,7 @@ async def test_the_kernel_prefers_to_kill_a_task_with_neither_a_reservation_nor_
     assert await adjustments(runtime, plain, reserved, with_data) == [500, 300, 0]
 
 
-async def test_a_volume_of_the_image_counts_as_data_and_the_users_own_score_wins(runtime, large_processes):
+async def test_an_image_volume_counts_as_data_and_a_user_set_oom_score_wins(runtime, large_processes):
     image = "memory.invalid/database"
     await runtime.engine.call(
         APIClient.import_image_from_data, root_file_system(), repository=image, changes=["VOLUME /data"]

@@ -47,7 +47,7 @@ def spec_of(command_line: FakeDaemon, *words: str) -> pb.TaskSpec:
     return command_line.services[SERVICE_ID].spec.task_template
 
 
-async def test_nodes_pull_the_image_that_the_user_saw(
+async def test_nodes_pull_the_image_digest_that_the_client_resolved(
     registry: Registry, command_line: FakeDaemon, runtime: DockerRuntime
 ) -> None:
     registry.push("first")
@@ -72,7 +72,7 @@ async def test_nodes_pull_the_image_that_the_user_saw(
     registry.engine.remove_image(first)
 
 
-async def test_without_the_flag_nodes_are_denied_and_every_message_names_it(
+async def test_without_registry_auth_nodes_are_denied_and_every_message_names_the_flag(
     registry: Registry, command_line: FakeDaemon, runtime: DockerRuntime
 ) -> None:
     registry.push("first")

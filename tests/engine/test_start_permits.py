@@ -41,7 +41,7 @@ class Permits:
         self.steps.put_nowait((before, await self.state()))
 
 
-async def test_the_engines_work_holds_a_permit_but_the_wait_for_health_does_not(daemon, client):
+async def test_engine_calls_hold_a_start_permit_but_the_wait_for_health_does_not(daemon, client):
     check = pb.HealthConfig(test=["CMD", "false"], start_period_ns=600 * 10**9)
     permits = Permits(daemon(), client, make_task("sleep", "600", healthcheck=check))
 

@@ -33,7 +33,7 @@ async def call(runtime, name, **operation):
 
 
 @pytest.mark.parametrize("placement", [{}, {"pin_volumes": False}])
-async def test_written_volume_without_a_name_is_kept_however_its_task_is_placed(daemon, client, placement):
+async def test_a_written_anonymous_volume_is_kept_regardless_of_task_placement(daemon, client, placement):
     task = make_task("sh", "-c", "echo row >/v/rows")
     task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, target="/v")
     task.spec.placement.MergeFrom(pb.Placement(**placement))
@@ -65,7 +65,7 @@ async def test_replaced_data_is_kept_in_a_volume_that_no_task_gets_until_it_is_u
     assert await run(runtime, kept, "cat /v/rows") == "old"
 
 
-async def test_data_is_put_in_place_while_the_container_that_wrote_it_is_being_removed(daemon, client):
+async def test_data_is_installed_while_the_container_that_wrote_it_is_being_removed(daemon, client):
     runtime = daemon()
     data, filled = (f"{name}-{uuid.uuid4().hex[:8]}" for name in ("data", "filled"))
     # The engine takes a while to remove so many files.

@@ -17,7 +17,7 @@ def lab(tmp_path_factory):
 
 
 @pytest.mark.parametrize("one_way", [False, True], ids=["both ways", "one way"])
-def test_dropped_vxlan_costs_no_request_and_ends_only_the_connections_that_it_cuts(lab, one_way):
+def test_dropped_vxlan_packets_fail_no_request_and_end_only_the_affected_connections(lab, one_way):
     lab.until_all_serve(lab.through_mesh)
 
     with lab.held_connections() as held, lab.dropping(VXLAN, one_way=one_way):
@@ -27,7 +27,7 @@ def test_dropped_vxlan_costs_no_request_and_ends_only_the_connections_that_it_cu
     lab.until_all_serve(lab.through_mesh)
 
 
-def test_dropped_esp_costs_no_request_on_an_encrypted_network(lab):
+def test_dropped_esp_packets_fail_no_request_on_an_encrypted_network(lab):
     lab.swarmlet("network", "create", "--driver=overlay", "--opt=encrypted", "secret")
     lab.serve("vault", "--mode=global", "--network=secret")
     through_address = partial(lab.through_address, service="vault")

@@ -38,7 +38,7 @@ def built() -> Iterator[Mesh]:
         yield built
 
 
-async def test_a_published_port_spreads_a_client_that_reuses_its_ports(built: Mesh) -> None:
+async def test_a_published_port_balances_a_client_that_reuses_its_source_ports(built: Mesh) -> None:
     with Servers(TARGET) as servers:
         for number, name in enumerate((*OLD, *NEW), 11):
             servers.add(built.add_task(name, "two", number).host)
@@ -50,7 +50,7 @@ async def test_a_published_port_spreads_a_client_that_reuses_its_ports(built: Me
         await scale_and_update(set_backends, lambda: built.client.host.run(lambda: servers.call(address)))
 
 
-async def test_a_service_address_spreads_a_container_that_was_started_by_an_older_version() -> None:
+async def test_a_virtual_ip_balances_calls_from_a_container_started_by_an_older_version() -> None:
     with segment("caller", *OLD, *NEW) as hosts, Servers(PORT) as servers:
         for name in (*OLD, *NEW):
             servers.add(hosts.hosts[name])

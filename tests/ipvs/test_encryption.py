@@ -196,7 +196,7 @@ async def test_key_rotation_loses_no_packet_whichever_node_rotates_first(pair: E
     assert len(re.findall("^src ", pair.on("one", "xfrm", "state"), re.M)) == 4
 
 
-async def test_nothing_is_left_with_the_last_encrypted_network(pair: Encrypted) -> None:
+async def test_removing_the_last_encrypted_network_leaves_no_encryption_state(pair: Encrypted) -> None:
     """The last one, since the network is gone then."""
     await pair.node("one").overlays.sync(())
 

@@ -13,7 +13,7 @@ SENDERS = ["stranger", "near", "far", "two"]
 
 
 @pytest.mark.parametrize(("keys", "unfiltered"), [(None, SENDERS), (generation(1), ["two"])])
-async def test_only_nodes_put_frames_into_an_overlay(keys, unfiltered) -> None:
+async def test_only_nodes_can_inject_frames_into_an_overlay(keys, unfiltered) -> None:
     async with scene_of(keys=keys) as scene:
         assert list(filter(scene.arrives, SENDERS)) == unfiltered
 

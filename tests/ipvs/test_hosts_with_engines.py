@@ -60,7 +60,7 @@ def in_hex(address):
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_every_node_serves_the_route_from_the_tasks_of_both(site, node):
+def test_every_node_serves_the_route_from_the_tasks_of_both_nodes(site, node):
     assert pages_by_route(site, node) == pages(1)
 
 

@@ -210,7 +210,7 @@ async def test_leaving_the_ipvs_backend_removes_its_services_and_rules(built: Me
     assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"
 
 
-async def test_a_node_changes_to_nftables_and_back_and_resets_what_it_took_over(built: Mesh) -> None:
+async def test_a_node_switches_to_nftables_and_back_and_resets_the_inherited_connections(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red"))
     built.replace_daemon("one", NFTABLES)
     await built.publish(built.port(PORT, "red"))

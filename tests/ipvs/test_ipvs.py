@@ -114,7 +114,7 @@ class TestIpvs(BalancerConformance):
 
         assert listed(bench) == {}
 
-    async def test_many_services_are_all_seen_beside_those_of_other_containers(self, bench: Bench) -> None:
+    async def test_many_services_are_all_listed_beside_those_of_other_containers(self, bench: Bench) -> None:
         desired = [bench.service("one", "two", vip=f"10.99.0.{host}") for host in range(100, 220)]
         for name in ("one", "two"):
             bench.segment.hosts[name].run(lambda: tell(*map(ipvs_netlink.add_service, range(1, 600))))
@@ -131,7 +131,7 @@ class TestIpvs(BalancerConformance):
         for name in ("one", "two"):
             bench.segment.hosts[name].run(lambda: tell(*map(ipvs_netlink.delete_service, range(1, 600))))
 
-    def test_services_and_rules_of_others_stay(self, bench: Bench) -> None:
+    def test_services_and_rules_of_other_programs_are_kept(self, bench: Bench) -> None:
         bench.caller.run(lambda: tell(ipvs_netlink.add_service(7), ipvs_netlink.add_backend(7, ONE, 1)))
         bench.caller.run(lambda: iptables("-A", "OUTPUT", "-d", "192.0.2.1", "-j", "DROP"))
 

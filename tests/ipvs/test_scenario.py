@@ -119,7 +119,7 @@ async def test_a_task_is_replaced_under_load_and_keeps_its_connections_while_it_
         assert built.client.send_request(requested, PRESERVING) == ("green", built.client.host.address)
 
 
-async def test_a_node_answers_the_probe_of_one_that_has_no_leader(built: Mesh) -> None:
+async def test_a_node_answers_the_probe_of_a_node_that_has_no_leader(built: Mesh) -> None:
     there, nobody = ((ip, ECHO_BYTES_MIN) for ip in (built.nodes["two"].address.ip, IPv4Address(VIP)))
 
     with await built.nodes["one"].ingress.namespace.run(echo_socket) as sock:
@@ -155,7 +155,7 @@ def test_a_container_keeps_its_balancer_and_its_connections(built: Mesh, first: 
 
 
 @pytest.mark.ipvs
-async def test_an_encrypted_network_shows_only_esp() -> None:
+async def test_an_encrypted_network_sends_only_esp_packets() -> None:
     async with cluster(A, B) as made:
         pair = Encrypted(made)
         await pair.start(generation(1))

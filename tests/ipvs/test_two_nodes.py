@@ -118,7 +118,7 @@ async def test_a_service_address_leads_to_containers_of_both_nodes(two: TwoNodes
     assert Client(two.here).pings(VIP)
 
 
-async def test_a_container_of_another_node_drains_and_is_gone(two: TwoNodes) -> None:
+async def test_a_container_on_another_node_is_drained_and_removed(two: TwoNodes) -> None:
     two.serve(THERE)
     with Client(two.here).connect(VIP, TARGET) as held:
         again(held)
@@ -161,7 +161,9 @@ async def test_a_draining_port_keeps_open_connections_and_refuses_new_ones(two: 
         two.outside.connect(two.address_of("one"), PORT)
 
 
-async def test_the_server_on_the_other_node_sees_the_client_where_the_port_asks_for_it(two: TwoNodes) -> None:
+async def test_the_server_on_the_other_node_sees_the_client_address_if_the_port_preserves_it(
+    two: TwoNodes,
+) -> None:
     there = two.made.nodes["two"].containers[THERE.address]
     nodes = [IPv4Address(place.address) for place in PLACES.values()]
     paths = there.run(lambda: ReturnPaths(IPv4Address(THERE.address)))

@@ -47,7 +47,7 @@ async def opened(host: Host, desired: DesiredState) -> Sandbox:
     return sandbox
 
 
-async def test_a_services_total_is_that_of_all_callers_and_outlives_them() -> None:
+async def test_a_services_traffic_total_sums_all_callers_and_outlives_them() -> None:
     desired = read(make_table(make_service(make_endpoint("t1", "there", "10.99.0.1"), vip=f"{VIP}/24")))
     calls = VipTraffic()
     with segment("server", "one", "two") as made:

@@ -121,7 +121,7 @@ def test_a_machine_that_misses_heartbeats_goes_down_and_comes_back(user, demo, f
     user.until_served_by(NODES)
 
 
-def test_a_restart_of_the_daemon_keeps_the_machine(user, demo):
+def test_a_daemon_restart_does_not_reboot_the_machine(user, demo):
     name = user.node()
     line = f"swarmlet lab exec {name} systemctl show --value --property=MainPID swarmlet docker"
     daemon, engine = user.run(line).split()
@@ -154,7 +154,7 @@ def test_installed_daemon_stops_cleanly_and_its_tasks_continue(user, demo):
     user.until_served_by(NODES)
 
 
-def test_a_shutdown_ends_with_the_power_off(user, demo):
+def test_a_shutdown_powers_the_machine_off(user, demo):
     name = user.node()
 
     user.run(f"swarmlet lab shutdown {name}")
@@ -216,7 +216,7 @@ def test_a_leaking_task_is_killed_at_the_common_limit_and_its_node_stays_ready(u
     assert "down" not in printed.partition("Events of nodes:")[2]
 
 
-def test_installed_as_docker_a_node_reboots_and_uninstall_removes_its_kernel_settings(user, demo):
+def test_a_node_installed_as_docker_reboots_and_uninstall_removes_its_kernel_settings(user, demo):
     """The last test, because the node leaves the swarm."""
     name = user.node()
     swarm_state = f"swarmlet lab exec {name} -- docker info --format '{{{{.Swarm.LocalNodeState}}}}'"

@@ -63,7 +63,7 @@ def logged_in(user, port: int) -> bool:
     return user.attempt(f"curl -fsm 20 -b cookies http://127.0.0.1:{port}/api/who").stdout.startswith("{")
 
 
-def test_lab_commands_without_vms_suggest_that_flag(user):
+def test_lab_commands_without_the_vms_flag_suggest_it(user):
     for command in ("demo", "up"):
         assert f"`swarmlet lab {command} --vms`" in user.attempt(f"swarmlet lab {command}").stderr
 

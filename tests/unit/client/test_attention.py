@@ -24,7 +24,7 @@ def output_of(act):
     return CliRunner().invoke(click.command()(act)).output
 
 
-def test_destructive_notice_is_shown_before_the_change_and_all_are_shown_last():
+def test_a_destructive_notice_is_shown_before_the_change_and_all_notices_at_the_end():
     @attention.block()
     def act():
         with attention.block():
@@ -36,7 +36,7 @@ def test_destructive_notice_is_shown_before_the_change_and_all_are_shown_last():
     assert output_of(act) == f"WARNING: removing b\\nc\nfirst\nsecond\n{BLOCK}"
 
 
-def test_block_is_shown_when_the_command_fails():
+def test_the_notice_block_is_shown_when_the_command_fails():
     @attention.block()
     def act():
         attention.add([KEPT, REMOVED])
@@ -45,7 +45,7 @@ def test_block_is_shown_when_the_command_fails():
     assert output_of(act) == f"{BLOCK}\nError: failed\n"
 
 
-def test_without_notices_there_is_no_block_and_without_a_block_they_are_shown_at_once():
+def test_no_block_is_shown_without_notices_and_notices_outside_a_block_print_at_once():
     def act():
         with attention.block():
             pass

@@ -15,7 +15,7 @@ GONE = (grpc.StatusCode.UNAVAILABLE, "2 of 3 managers are unreachable")
 UNKNOWN = (grpc.StatusCode.DEADLINE_EXCEEDED, "whether the change was made is not known")
 
 
-def test_reads_ask_for_the_newest_state(daemon: FakeDaemon) -> None:
+def test_reads_request_the_newest_state_by_default(daemon: FakeDaemon) -> None:
     daemon.run("service", "ls")
 
     assert daemon.asked(pb.ListServicesRequest)
@@ -25,7 +25,7 @@ def test_reads_ask_for_the_newest_state(daemon: FakeDaemon) -> None:
 @pytest.mark.parametrize(
     "command", [("service", "ls"), ("node", "ls"), ("node", "ps", "self"), ("system", "events")]
 )
-def test_stale_reads_say_so(daemon: FakeDaemon, command: tuple[str, ...]) -> None:
+def test_stale_reads_are_marked_as_stale(daemon: FakeDaemon, command: tuple[str, ...]) -> None:
     daemon.run("--stale", *command)
 
     assert daemon.metadata
@@ -45,7 +45,7 @@ def test_stale_is_refused_for_commands_that_write(daemon: FakeDaemon) -> None:
 @pytest.mark.parametrize(
     "command", [("init",), ("join", "--token", "t", "10.0.0.1"), ("leave", "--force")], ids=lambda c: c[0]
 )
-def test_a_node_neither_joins_nor_leaves_with_stale(daemon: FakeDaemon, command: tuple[str, ...]) -> None:
+def test_join_and_leave_refuse_the_stale_flag(daemon: FakeDaemon, command: tuple[str, ...]) -> None:
     result = daemon.run("--stale", "swarm", *command)
 
     assert result.exit_code == 1
@@ -77,7 +77,7 @@ def test_stale_is_refused_for_commands_that_need_the_leader_to_query_nodes(
     assert not daemon.asked(kind)
 
 
-def test_a_lost_majority_is_not_waited_for(daemon: FakeDaemon) -> None:
+def test_a_lost_quorum_fails_the_command_without_waiting(daemon: FakeDaemon) -> None:
     daemon.majority_is_lost = True
     daemon.fail("ListServices", GONE, GONE)
 
@@ -102,7 +102,7 @@ def test_a_lost_majority_is_waited_for_if_a_timeout_is_given(daemon: FakeDaemon)
     ("method", "command", "may_be_done"),
     [("ListServices", ("ls",), False), ("CreateService", ("create", "-d", "nginx"), True)],
 )
-def test_only_a_write_that_times_out_may_have_changed_something(daemon, method, command, may_be_done):
+def test_only_a_timed_out_write_is_reported_as_possibly_applied(daemon, method, command, may_be_done):
     daemon.fail(method, *[(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")] * 1000)
 
     result = daemon.run("--timeout", "300ms", "service", *command)

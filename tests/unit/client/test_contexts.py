@@ -44,7 +44,7 @@ def test_a_context_is_created_used_listed_and_removed(daemon):
     assert run("context ls --format {{.Name}}:{{.Current}}") == "default:true\n"
 
 
-def test_flags_come_before_variables_and_those_before_the_current_context():
+def test_flags_override_variables_which_override_the_current_context():
     for name in ("flag", "variable", "current"):
         contexts.save(name, [f"ssh://{name}"])
     contexts.select("current")
@@ -57,7 +57,7 @@ def test_flags_come_before_variables_and_those_before_the_current_context():
     assert contexts.choose("", "", {}) == ("ssh://current", "current")
 
 
-def test_a_current_context_that_is_gone_is_an_error_that_can_be_fixed():
+def test_a_missing_current_context_is_a_recoverable_error():
     contexts.select("gone")
 
     assert 'context "gone" does not exist' in run("service ls", 1)
@@ -117,12 +117,12 @@ def test_a_destination_is_shown_as_it_was_given(text):
         "::1",
     ],
 )
-def test_a_destination_is_only_names_and_numbers(text):
+def test_a_destination_may_contain_only_names_and_numbers(text):
     with pytest.raises(ValueError, match="want ssh://"):
         Destination(text)
 
 
-def test_connections_are_not_shared_in_a_directory_that_others_can_enter(tmp_path, monkeypatch):
+def test_ssh_connections_are_not_shared_in_a_directory_that_other_users_can_access(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_RUNTIME_DIR", ".")
     assert "Install OpenSSH's client" in run("-H ssh://one info", 1)
@@ -132,7 +132,7 @@ def test_connections_are_not_shared_in_a_directory_that_others_can_enter(tmp_pat
     assert "is not private" in run("-H ssh://one info", 1)
 
 
-def test_an_unreachable_daemon_is_explained_with_the_contexts(monkeypatch, tmp_path):
+def test_the_error_for_an_unreachable_daemon_mentions_the_contexts(monkeypatch, tmp_path):
     monkeypatch.setattr(contexts, "default_host", lambda: f"unix://{tmp_path}/none.sock")
     assert '"swarmlet context create NAME ssh://USER@HOST"' in run("service ls", 1)
 

@@ -39,7 +39,7 @@ def sent(image):
         ("app", HUB, {"auth": PAIR}),
     ],
 )
-def test_credentials_are_found_as_clients_of_any_age_have_kept_them(configure, image, key, entry):
+def test_credentials_are_found_in_the_formats_of_all_docker_client_versions(configure, image, key, entry):
     configure(json.dumps({"auths": {"other.example": {"auth": "eDp5"}, key: entry}}), "utf-8-sig")
 
     found = sent(image)
@@ -47,7 +47,7 @@ def test_credentials_are_found_as_clients_of_any_age_have_kept_them(configure, i
     assert (found["username"], found["password"]) == ("me", "se:cret")
 
 
-def test_the_environments_credentials_come_before_the_files(configure, monkeypatch):
+def test_credentials_from_the_environment_override_those_in_files(configure, monkeypatch):
     configure(json.dumps({"auths": {"a.example": {"auth": "eDp5"}, "b.example": {"auth": "eDp5"}}}))
     monkeypatch.setenv("DOCKER_AUTH_CONFIG", json.dumps({"auths": {"a.example": {"auth": PAIR}}}))
 
@@ -55,7 +55,7 @@ def test_the_environments_credentials_come_before_the_files(configure, monkeypat
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"auths": []}', '{"auths": {"r.example": {"auth": "%%"}}}'])
-def test_a_damaged_configuration_is_named_and_not_shown(configure, text, tmp_path):
+def test_a_damaged_configuration_is_reported_without_its_contents(configure, text, tmp_path):
     configure(text)
 
     with pytest.raises(CliError, match=r"cannot read the registry credentials in .*config\.json") as raised:
@@ -78,13 +78,13 @@ def helper(configure, tmp_path, monkeypatch):
     return fail
 
 
-def test_a_helper_that_knows_no_credentials_is_no_failure(helper):
+def test_a_credential_helper_without_credentials_is_no_failure(helper):
     helper("credentials not found in native keychain")
 
     assert sent("r.example/app") is None
 
 
-def test_a_helper_that_fails_is_told_with_its_reason(helper):
+def test_a_failing_credential_helper_is_reported_with_its_reason(helper):
     helper("the keychain is locked")
 
     with pytest.raises(CliError) as raised:
@@ -97,7 +97,7 @@ def test_a_helper_that_fails_is_told_with_its_reason(helper):
 @pytest.mark.parametrize(
     ("username", "login"), [("me", {"username": "me", "password": "s"}), ("<token>", {"identitytoken": "s"})]
 )
-def test_a_helper_is_asked_for_the_registry(configure, tmp_path, monkeypatch, username, login):
+def test_a_credential_helper_is_queried_for_the_registry(configure, tmp_path, monkeypatch, username, login):
     configure(json.dumps({"credHelpers": {HUB: "test"}}))
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     program = tmp_path / "docker-credential-test"
@@ -108,14 +108,14 @@ def test_a_helper_is_asked_for_the_registry(configure, tmp_path, monkeypatch, us
     assert sent("app") == {**login, "serveraddress": HUB}
 
 
-def test_a_helper_that_is_missing_is_named(configure):
+def test_a_missing_credential_helper_is_named_in_the_error(configure):
     configure('{"credsStore": "absent"}')
 
     with pytest.raises(CliError, match="docker-credential-absent not installed"):
         registry_auth("r.example/app")
 
 
-def test_a_registry_token_is_sent_and_another_registrys_damage_does_not_matter(configure):
+def test_a_registry_token_is_sent_despite_a_corrupt_entry_for_another_registry(configure):
     configure(json.dumps({"auths": {"other.example": {"auth": "%%"}, "r.example": {"registrytoken": "t"}}}))
 
     assert sent("r.example/app") == {"registrytoken": "t", "serveraddress": "r.example"}

@@ -53,7 +53,7 @@ def test_an_event_is_one_line() -> None:
     assert _line(pb.Event(attributes={"label": HOSTILE})).isprintable()
 
 
-def test_scripts_get_the_exact_value(cluster: Cluster) -> None:
+def test_non_terminal_output_has_the_unescaped_value(cluster: Cluster) -> None:
     (found,) = json.loads(cluster.run("service", "inspect", "web").stdout)
     rendered = cluster.run("service", "inspect", "-f", "{{range .Spec.Labels}}{{.}}{{end}}", "web")
 

@@ -54,7 +54,7 @@ async def test_a_service_is_scaled_updated_restarted_and_rolled_back() -> None:
         assert pages.fixture.store.view.services.by_name("web") is None
 
 
-async def test_only_operators_have_a_registry_asked_and_with_the_services_credentials(
+async def test_only_operators_trigger_registry_lookups_which_use_the_services_credentials(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     requested: list[tuple[str, bytes]] = []
@@ -80,7 +80,7 @@ async def test_only_operators_have_a_registry_asked_and_with_the_services_creden
     assert [each for each in requested if each[1]] == [("example.com/web:2", b"secret")]
 
 
-async def test_an_update_that_would_stay_on_the_old_digest_for_want_of_a_login_is_refused():
+async def test_an_update_that_would_keep_the_old_digest_because_a_login_is_missing_is_refused():
     with answering(lambda *_: (401, {"WWW-Authenticate": 'Basic realm="test"'}, b"")) as registry:
         service = a_service("web")
         service.spec.task_template.container_spec.image = f"{registry}/web:1@sha256:{'a' * 64}"
@@ -120,7 +120,7 @@ async def test_a_drain_that_would_lose_data_waits_for_a_confirmation() -> None:
         }
 
 
-async def test_a_stack_is_removed_with_all_that_is_its_own() -> None:
+async def test_a_stack_is_removed_with_all_its_objects() -> None:
     mine, other = a_service("shop_web"), a_service("web")
     mine.spec.labels[STACK_LABEL] = "shop"
     async with the_pages(mine, other) as pages:
@@ -175,7 +175,7 @@ async def test_a_service_of_a_stack_is_removed_once_those_that_depend_on_it_have
         assert await pages.act("stack rm", id="shop") == (200, {"warnings": []})
 
 
-async def test_a_deployment_is_refused_while_a_task_of_its_removed_namesake_runs(monkeypatch):
+async def test_a_deployment_is_refused_while_a_task_of_a_removed_service_with_that_name_runs(monkeypatch):
     monkeypatch.setattr(dependencies, "ENDING_TIMEOUT_SECONDS", 0.1)
     async with a_shop() as (pages, task):
         await pages.fixture.control.remove_service(pb.RemoveServiceRequest(service_id=task.service_id))
@@ -229,7 +229,7 @@ async def test_the_networks_of_a_removed_stack_go_once_its_tasks_have_ended() ->
         assert not [*pages.fixture.store.view.networks]
 
 
-async def test_bad_input_is_refused_in_words() -> None:
+async def test_bad_input_is_refused_with_a_readable_message() -> None:
     async with the_pages(a_service("web")) as pages:
         await pages.log_in(**OPERATOR)
         for body, output in (
@@ -245,7 +245,7 @@ async def test_bad_input_is_refused_in_words() -> None:
             assert output in response["error"]
 
 
-async def test_what_is_done_is_written_down_with_who_did_it_and_without_values() -> None:
+async def test_actions_are_logged_with_their_author_and_without_values() -> None:
     structlog.reset_defaults()
     async with the_pages(a_service("web")) as pages:
         await pages.log_in(**OPERATOR)

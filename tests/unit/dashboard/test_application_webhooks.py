@@ -50,7 +50,7 @@ async def test_a_hook_accepts_any_host_header_and_body_but_needs_its_secret(page
         ({"of": "another form"}, 1),
     ],
 )
-async def test_of_a_registrys_notifications_only_pushed_tags_count(pages, event, calls):
+async def test_only_tag_pushes_in_registry_notifications_trigger_a_hook(pages, event, calls):
     assert await call(pages, data=json.dumps({"events": [event]}), headers=EVENTS) < 300
     assert pending(pages) == calls
 
@@ -65,13 +65,13 @@ async def test_the_caller_of_a_hook_cannot_choose_the_image(pages):
     assert "chosen" not in str([*view.services, *view.followed_tags])
 
 
-async def test_a_flood_is_refused(pages):
+async def test_a_flood_of_hook_calls_is_rate_limited(pages):
     statuses = [await call(pages) for _ in range(CALLS_PER_MINUTE_MAX + 2)]
 
     assert statuses == [202] * CALLS_PER_MINUTE_MAX + [429] * 2
 
 
-async def test_a_hook_is_listed_and_ends_when_it_is_removed(pages):
+async def test_a_hook_is_listed_and_stops_working_when_it_is_removed(pages):
     control = pages.fixture.control
     (hook,) = (await control.list_webhooks(pb.ListWebhooksRequest())).webhooks
     assert (hook.service_name, hook.digest) == ("web", b"")
@@ -81,7 +81,7 @@ async def test_a_hook_is_listed_and_ends_when_it_is_removed(pages):
     assert await call(pages) == 404
 
 
-async def test_a_service_that_follows_nothing_gets_no_hook():
+async def test_a_service_that_follows_no_image_tag_gets_no_hook():
     async with the_pages(a_service("web")) as served:
         with pytest.raises(FailedPrecondition, match="--follow-image"):
             await served.fixture.control.create_webhook(CREATE)

@@ -226,7 +226,7 @@ async def test_a_token_cookie_works_on_every_manager_and_an_encrypted_one_needs_
         assert status == 400 and "reload it" in refusal["error"]
 
 
-async def test_a_logout_closes_the_tabs_of_a_token() -> None:
+async def test_a_logout_ends_all_open_tabs_that_use_the_token() -> None:
     async with the_pages(a_cluster()) as pages:
         token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"anns-token").digest())
         await pages.fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))

@@ -114,7 +114,7 @@ async def test_the_content_security_policy_allows_connections_only_to_managers()
             assert (response.status, await response.read()) == (204, b"")
 
 
-async def test_a_new_root_ends_logins_by_link_on_all_managers_but_not_those_by_token() -> None:
+async def test_a_new_root_ca_ends_link_logins_on_all_managers_but_not_token_logins() -> None:
     fixture, keys = make_fixture(a_cluster()), [KEY]
     token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"a token").digest())
     await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))

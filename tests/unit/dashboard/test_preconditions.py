@@ -37,7 +37,7 @@ async def an_edit(pages):
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-async def test_every_action_refuses_other_versions_than_the_present_ones(pages, action):
+async def test_every_action_refuses_a_stale_object_version(pages, action):
     reference = {"service": "shop_web", "stack": "shop"}.get(action.split()[0], "one")
     body = await an_edit(pages) | {"id": reference, "replicas": 2}
 
@@ -55,7 +55,7 @@ async def test_a_drain_is_refused_after_a_colleague_has_paused_the_node(pages):
     assert CHANGED in response["error"]
 
 
-async def test_a_new_status_refuses_no_action(pages):
+async def test_a_status_change_does_not_invalidate_an_action(pages):
     store = pages.fixture.store
     node, web = store.view.nodes.get("one"), store.view.services.by_name("shop_web")
 
@@ -90,7 +90,7 @@ async def test_a_confirmation_covers_only_the_warnings_that_were_shown(pages):
     assert "losses" not in (await pages.act("node update", **drain, accepted=response["losses"]))[1]
 
 
-async def test_a_rollback_gives_the_warnings_of_the_command_first():
+async def test_a_rollback_first_shows_the_same_warnings_as_the_command_line():
     async with the_pages(a_service("web")) as pages:
         await pages.log_in(role=pb.ACCESS_ROLE_OPERATOR)
         for replicas in (2, 3):

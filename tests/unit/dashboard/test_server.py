@@ -30,7 +30,7 @@ def port(monkeypatch) -> int:
     return number
 
 
-async def test_nothing_listens_until_somebody_asks_and_then_on_loopback(port: int) -> None:
+async def test_the_dashboard_listens_only_once_requested_and_then_on_loopback(port: int) -> None:
     dashboard = Dashboard(FakeNode(make_fixture(a_cluster())))
     await dashboard.start()
     with pytest.raises(ConnectionRefusedError):
@@ -56,7 +56,7 @@ async def test_a_taken_default_port_is_replaced_but_a_taken_explicit_port_is_an_
             await Dashboard(FakeNode(make_fixture()), address=f"127.0.0.1:{port}").start()
 
 
-async def test_two_daemons_that_are_asked_at_once_have_a_port_each(port: int) -> None:
+async def test_two_daemons_that_start_dashboards_concurrently_get_different_ports(port: int) -> None:
     dashboards = [Dashboard(FakeNode(make_fixture())) for _ in range(2)]
 
     responses = await asyncio.gather(*(each.open(pb.OpenDashboardRequest()) for each in dashboards))
@@ -93,7 +93,7 @@ async def test_the_dashboards_certificate_is_signed_by_the_swarms_ca(port: int) 
     await dashboard.stop()
 
 
-def test_the_fingerprint_is_the_certificates_whatever_else_its_file_has() -> None:
+def test_the_fingerprint_covers_only_the_certificate_and_not_the_rest_of_its_file() -> None:
     root = RootCA.create(datetime.now(UTC))
     chain, key = root.sign_pages(["localhost"], datetime.now(UTC))
     alone = Certificate(chain, key).fingerprint
@@ -103,7 +103,7 @@ def test_the_fingerprint_is_the_certificates_whatever_else_its_file_has() -> Non
     assert Certificate(whole, whole).fingerprint == alone
 
 
-async def test_addresses_that_cannot_be_are_refused_in_words() -> None:
+async def test_invalid_addresses_are_refused_with_a_readable_message() -> None:
     node = FakeNode(make_fixture())
     for address in ("here", "127.0.0.1", "127.0.0.1:0", ":"):
         with pytest.raises(InvalidArgument, match="expected HOST:PORT such as"):
@@ -112,7 +112,7 @@ async def test_addresses_that_cannot_be_are_refused_in_words() -> None:
         await Dashboard(node, address="none").open(pb.OpenDashboardRequest())
 
 
-async def test_a_certificate_that_is_none_is_refused(port: int) -> None:
+async def test_an_invalid_certificate_is_refused(port: int) -> None:
     nonsense = Certificate(b"nonsense", b"nonsense")
     dashboard = Dashboard(
         FakeNode(make_fixture()),

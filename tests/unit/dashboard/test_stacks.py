@@ -37,7 +37,7 @@ def specs(pages: Pages) -> dict[str, pb.ServiceSpec]:
     return {service.spec.name: service.spec for service in pages.fixture.store.view.services}
 
 
-async def test_a_stack_is_changed_as_its_edited_file_says_and_keeps_what_files_cannot_say() -> None:
+async def test_a_stack_edit_is_applied_and_keeps_settings_that_files_cannot_express() -> None:
     web, old = in_stack(a_service("shop_web")), in_stack(a_service("shop_old"))
     web.spec.task_template.container_spec.privileges.no_new_privileges = True
     async with the_pages(web, old, a_service("other")) as pages:
@@ -70,7 +70,7 @@ async def test_a_stack_is_changed_as_its_edited_file_says_and_keeps_what_files_c
         assert (container.image, container.privileges.no_new_privileges) == ("image:2", True)
 
 
-async def test_a_config_in_the_file_is_stored_anew_and_its_services_have_it() -> None:
+async def test_an_edited_config_is_stored_as_a_new_version_and_its_services_use_it() -> None:
     config = a_config("shop_site", b"listen 80;")
     config.spec.labels[STACK_LABEL] = "shop"
     web = in_stack(a_service("shop_web"))
@@ -119,7 +119,7 @@ async def test_after_a_rollback_the_file_has_the_old_config_and_other_edits_keep
         assert await edit(("listen 80", "listen 82")) == ("image:3", b"listen 82;")
 
 
-async def test_a_port_passes_from_one_service_to_another() -> None:
+async def test_a_published_port_can_move_from_one_service_to_another() -> None:
     api, web = in_stack(a_service("shop_api")), in_stack(a_service("shop_web"))
     port = web.spec.endpoint_spec.ports.add(target_port=80, published_port=80)
     async with the_pages(api, web) as pages:
@@ -134,7 +134,7 @@ async def test_a_port_passes_from_one_service_to_another() -> None:
         assert [*specs(pages)["shop_api"].endpoint_spec.ports] == [port]
 
 
-async def test_a_file_cannot_name_files_of_the_manager_and_viewers_do_not_see_it() -> None:
+async def test_a_stack_file_cannot_reference_the_managers_files_and_is_hidden_from_viewers() -> None:
     async with the_pages(in_stack(a_service("shop_web"))) as pages:
         await pages.log_in(**OPERATOR)
         base = (await pages.get("/api/stack/shop"))[1]["file"]
@@ -402,7 +402,7 @@ async def test_no_long_step_of_an_edit_runs_on_the_event_loop(step, monkeypatch)
     assert threads and threading.current_thread() not in threads
 
 
-async def test_requests_beyond_those_that_may_wait_for_the_worker_are_refused() -> None:
+async def test_requests_beyond_the_worker_queue_limit_are_refused() -> None:
     async with the_pages(in_stack(a_service("shop_web"))) as pages:
         await pages.log_in(**OPERATOR)
         released, run = threading.Event(), pages.application[PARTS].worker.run

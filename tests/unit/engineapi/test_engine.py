@@ -46,7 +46,9 @@ async def api(engine: MockEngine) -> AsyncIterator[Api]:
         yield api
 
 
-async def test_requests_reach_the_engine_in_a_version_that_it_speaks(engine: MockEngine, api: Api) -> None:
+async def test_requests_are_forwarded_in_an_api_version_that_the_engine_supports(
+    engine: MockEngine, api: Api
+) -> None:
     for requested, passed in (
         ("/v1.52/containers/json?all=1&filters=%7B%7D", "/v1.41/containers/json?all=1&filters=%7B%7D"),
         ("/v1.24/containers/json?a", "/v1.24/containers/json?a"),
@@ -127,7 +129,7 @@ async def connect(api: Api) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]
     return await asyncio.open_connection(api.client.host, api.client.port)
 
 
-async def test_hijacked_connections_carry_both_ways_until_both_sides_are_done(
+async def test_hijacked_connections_carry_data_both_ways_until_both_sides_close(
     engine: MockEngine, api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine.answers["POST /exec/1/start"] = count_bytes
@@ -252,7 +254,7 @@ async def test_networks_of_the_swarm_and_of_the_engine_are_one_list(engine: Mock
         assert found[0]["Id"] == front.id
 
 
-async def test_a_worker_finds_the_swarms_networks_by_the_ids_that_it_shows(engine: MockEngine) -> None:
+async def test_a_worker_finds_swarm_networks_by_the_ids_that_it_lists(engine: MockEngine) -> None:
     front = a_network("front")
     local_network = twin_of(front.id, "front")
     engine.answers["GET /networks"] = lambda request: request.say(200, [local_network])
@@ -273,7 +275,9 @@ async def test_a_worker_finds_the_swarms_networks_by_the_ids_that_it_shows(engin
 
 
 @pytest.mark.parametrize("key", ["Id", "Driver", "Scope"])
-async def test_a_worker_filters_the_swarms_networks_by_what_it_shows(engine: MockEngine, key: str) -> None:
+async def test_a_worker_filters_swarm_networks_by_the_fields_that_it_lists(
+    engine: MockEngine, key: str
+) -> None:
     front = a_network("front")
     local_network = twin_of(front.id, "front")
 
@@ -366,7 +370,9 @@ async def test_older_engines_get_several_networks_one_by_one(engine: MockEngine,
     assert bodies["/networks/b/connect"] == {"Container": "c1", "EndpointConfig": {"Aliases": ["y"]}}
 
 
-async def test_no_named_volume_is_pruned_that_the_client_means_to_keep(engine: MockEngine, api: Api) -> None:
+async def test_a_prune_removes_no_named_volume_that_the_client_did_not_select(
+    engine: MockEngine, api: Api
+) -> None:
     unused = {
         "CreatedAt": "2026-01-01T00:00:00Z",
         "Labels": {"a": "b"},
@@ -521,7 +527,7 @@ async def test_a_client_disconnect_with_unread_events_closes_the_engines_event_s
     assert await asyncio.to_thread(gone.wait, 20)
 
 
-async def test_events_go_on_when_the_engine_is_back(
+async def test_events_resume_when_the_engine_is_back(
     engine: MockEngine, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "RETRY_SECONDS", 0.01)

@@ -18,7 +18,7 @@ from tests.unit.engineapi.api import FakeNode, an_api
 from tests.unit.engineapi.logs import ScriptedLogs, a_line, frames, read
 
 
-async def test_every_line_is_a_frame_that_says_its_stream() -> None:
+async def test_every_log_line_is_a_frame_with_its_stream_type() -> None:
     service = a_service("web")
     lines = [a_line("one"), a_line("two", pb.LOG_STREAM_STDERR, 1)]
     async with an_api(service, a_task(service)) as api:
@@ -52,7 +52,7 @@ async def test_a_terminals_log_has_no_frames() -> None:
         )
 
 
-async def test_a_terminals_log_says_what_went_wrong_while_it_was_sent() -> None:
+async def test_a_terminal_log_reports_errors_that_occur_while_streaming() -> None:
     service = a_service("web")
     service.spec.task_template.container_spec.tty = True
     async with an_api(service, a_task(service)) as api:
@@ -87,7 +87,7 @@ async def test_a_truncated_log_stream_is_an_error_for_the_client() -> None:
         ("db/logs?stdout=1", 404, "service db not found"),
     ],
 )
-async def test_a_request_for_logs_that_makes_no_sense_is_refused(path: str, status: int, words: str) -> None:
+async def test_an_invalid_log_request_is_refused(path: str, status: int, words: str) -> None:
     async with an_api(a_service("web")) as api:
         found = await api.send_request("GET", f"/services/{path}")
 
@@ -95,7 +95,7 @@ async def test_a_request_for_logs_that_makes_no_sense_is_refused(path: str, stat
         assert found[1]["message"].startswith(words)
 
 
-async def test_a_reader_who_vanishes_is_noticed_without_a_new_line(tmp_path: Path) -> None:
+async def test_a_disconnected_reader_is_noticed_without_a_new_log_line(tmp_path: Path) -> None:
     fixture = make_fixture(a_service("web"))
     fixture.control.log_source = source = ScriptedLogs(pb.ServiceLogsResponse(lines=[a_line("one")]))
     listener = socket.socket(socket.AF_UNIX)

@@ -19,7 +19,7 @@ def engine(tmp_path):
         yield engine
 
 
-async def test_the_name_of_a_swarm_network_wins_over_the_start_of_an_engine_networks_id(engine):
+async def test_a_swarm_network_name_wins_over_an_engine_networks_id_prefix(engine):
     async with an_api(a_network("db"), runtime="docker", engine_url=engine.url) as api:
         inspected = await api.get("/networks/db")
         await api.send_request("DELETE", "/networks/db")
@@ -29,7 +29,7 @@ async def test_the_name_of_a_swarm_network_wins_over_the_start_of_an_engine_netw
         assert await api.get("/networks") == []
 
 
-async def test_an_engine_network_is_found_by_the_start_of_its_id(engine):
+async def test_an_engine_network_is_found_by_an_id_prefix(engine):
     async with an_api(a_network("front"), runtime="docker", engine_url=engine.url) as api:
         assert await api.get("/networks/db") == OWN
 

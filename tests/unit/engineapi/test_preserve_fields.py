@@ -57,7 +57,7 @@ def test_any_spec_changes_only_where_the_client_has_changed_it(spec, container, 
     assert to_docker(requested) == to_docker(changed(to_docker(spec), path))
 
 
-async def test_what_dockers_client_adds_and_sorts_in_every_update_is_not_stored():
+async def test_defaults_and_ordering_that_dockers_client_adds_to_updates_are_not_stored():
     service = a_service("web")
     for name in "ba":
         service.spec.task_template.container_spec.mounts.add(source=f"/{name}", target=f"/{name}")

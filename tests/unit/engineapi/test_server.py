@@ -37,7 +37,7 @@ async def path(tmp_path: Path) -> AsyncIterator[Path]:
     await api.stop()
 
 
-async def test_a_socket_that_was_left_over_is_replaced_and_served_to_its_user(path: Path) -> None:
+async def test_a_stale_socket_is_replaced_and_accessible_to_its_user(path: Path) -> None:
     async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(path))) as session:
         for _ in range(2):
             # Longer than what an HTTP server reads unless it is told.
@@ -70,7 +70,7 @@ async def test_dockers_python_sdk_manages_services_through_the_socket(path: Path
     assert await asyncio.to_thread(use) == [("db", {"a": "c"})]
 
 
-async def test_a_socket_that_somebody_serves_is_not_taken(path: Path) -> None:
+async def test_a_socket_in_use_by_another_server_is_not_taken_over(path: Path) -> None:
     with pytest.raises(FailedPrecondition, match=r"another program answers at .*--docker-socket"):
         open_socket(path, group="", flag="--docker-socket")
 

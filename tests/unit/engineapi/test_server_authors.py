@@ -47,7 +47,7 @@ async def create_secret(client, name, **options):
         assert response.status == 201
 
 
-async def test_clients_are_named_by_their_certificate_or_user_and_events_keep_dockers_shape(tmp_path):
+async def test_clients_are_identified_by_certificate_or_user_and_events_keep_dockers_format(tmp_path):
     fixture, _ = with_a_running_task()
     known = certificates(tmp_path, "known")
     subject = x509.load_pem_x509_certificate((known / "cert.pem").read_bytes()).subject

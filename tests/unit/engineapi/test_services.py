@@ -58,7 +58,7 @@ async def test_defaults_are_shown_on_demand_and_the_endpoint_mode_always() -> No
         assert (status, found["message"]) == (400, "invalid value for insertDefaults: maybe")
 
 
-async def test_status_is_counted_where_it_is_asked_for() -> None:
+async def test_service_status_is_included_on_request() -> None:
     service = a_service("web", replicas=2)
     async with an_api(service, a_task(service)) as api:
         (found,) = await api.get("/services", status="true")
@@ -68,7 +68,7 @@ async def test_status_is_counted_where_it_is_asked_for() -> None:
         assert "ServiceStatus" not in without
 
 
-async def test_update_needs_the_version_that_was_read() -> None:
+async def test_an_update_requires_the_current_version() -> None:
     async with an_api(a_service("web")) as api:
         for version, status, words in (
             ("", 400, "invalid service version ''"),
@@ -209,7 +209,7 @@ def a_richer_service() -> pb.Service:
     return service
 
 
-def test_update_keeps_what_dockers_clients_do_not_know() -> None:
+def test_a_service_update_keeps_fields_unknown_to_dockers_clients() -> None:
     current = a_richer_service().spec
     requested = a_service(
         "web", endpoint_spec=pb.EndpointSpec(ports=[pb.PortConfig(target_port=80, published_port=80)])
@@ -223,7 +223,7 @@ def test_update_keeps_what_dockers_clients_do_not_know() -> None:
     assert requested.spec == expected
 
 
-async def test_scaling_with_an_older_client_keeps_the_part_of_a_volume_that_is_mounted() -> None:
+async def test_scaling_with_an_older_client_keeps_a_volumes_subpath() -> None:
     service = a_service("web")
     mount = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
     mount.volume_options.subpath = "web"
@@ -285,7 +285,7 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bytes]]:
     return requested
 
 
-async def test_image_is_pinned_for_old_clients(registry: list[tuple[str, bytes]]) -> None:
+async def test_the_image_digest_is_pinned_for_old_api_clients(registry: list[tuple[str, bytes]]) -> None:
     auth = base64.urlsafe_b64encode(json.dumps({"username": "me", "password": "?>"}).encode())
     async with an_api(runtime="docker") as api:
         headers = {"X-Registry-Auth": auth.decode().rstrip("=")}
@@ -308,7 +308,7 @@ async def test_image_is_pinned_by_a_manager_whose_workers_have_the_engines(
         assert stored(api).spec.task_template.container_spec.image == f"nginx:1@{DIGEST}"
 
 
-async def test_credentials_are_taken_whatever_the_case_of_their_keys(
+async def test_credential_keys_are_case_insensitive(
     registry: list[tuple[str, bytes]],
 ) -> None:
     # As docker-py writes those that it has from a credential helper.
@@ -337,7 +337,7 @@ async def test_an_update_without_credentials_asks_the_same_registry_with_the_sto
         assert registry == [("nginx:1", auth), ("nginx:2", auth), ("example.com/nginx:3", b"")]
 
 
-async def test_platforms_that_a_client_chooses_stay(registry: list[tuple[str, bytes]]) -> None:
+async def test_platforms_chosen_by_the_client_are_kept(registry: list[tuple[str, bytes]]) -> None:
     async with an_api(runtime="docker") as api:
         platforms = [{"Architecture": "x86_64", "OS": "linux"}]
         template = {"ContainerSpec": {"Image": "nginx:1"}, "Placement": {"Platforms": platforms}}

@@ -13,7 +13,7 @@ from tests.builders import a_cluster
 from tests.unit.engineapi.api import Api, an_api
 
 
-async def test_swarm_is_made_with_all_that_its_spec_has() -> None:
+async def test_init_applies_every_field_of_the_swarm_spec() -> None:
     async with an_api(a_cluster()) as api:
         spec = {"Labels": {"a": "b"}, "Raft": {"SnapshotInterval": 5000, "LogEntriesForSlowFollowers": 1200}}
         given = {
@@ -40,7 +40,7 @@ async def test_swarm_is_made_with_all_that_its_spec_has() -> None:
 
 
 @pytest.mark.parametrize("advertised", ["10.0.0.1:2377", "fd00::1", "[fd00::1]:2377"])
-async def test_the_nodes_own_address_may_be_named_for_data_too(advertised: str) -> None:
+async def test_the_nodes_own_address_is_accepted_as_the_data_path_address(advertised: str) -> None:
     async with an_api(a_cluster()) as api:
         data = "10.0.0.1" if "." in advertised else "fd00::1"
 
@@ -66,7 +66,7 @@ async def test_node_joins_at_the_first_manager_that_answers() -> None:
         assert api.node.asked[-1].token == "SWMTKN-1-a-b"
 
 
-async def test_manager_leaves_only_by_force_and_says_so_with_dockers_status() -> None:
+async def test_a_manager_leaves_only_by_force_and_is_otherwise_refused_with_dockers_status() -> None:
     async with an_api() as api:
         api.node.refusals = [FailedPrecondition("You are attempting to leave the swarm ...")]
 
@@ -118,7 +118,7 @@ async def test_invalid_membership_requests_get_status_400(
         assert api.node.asked == []
 
 
-async def test_update_keeps_what_dockers_clients_do_not_know() -> None:
+async def test_a_swarm_update_keeps_fields_unknown_to_dockers_clients() -> None:
     async with an_api(a_cluster(feature_level=FEATURE_LEVEL)) as api:
         await allow_devices(api)
         shown = await api.get("/swarm")

@@ -35,7 +35,7 @@ async def displayed_states(api, service):
         (pb.UPDATE_STATE_UPDATING, READY_SECONDS, "starting"),
     ],
 )
-async def test_only_the_display_sees_a_task_as_starting_while_its_port_is_awaited(
+async def test_only_the_progress_display_shows_a_task_as_starting_while_its_port_is_awaited(
     update, running_seconds, state
 ):
     web = a_service("web")
@@ -49,7 +49,7 @@ async def test_only_the_display_sees_a_task_as_starting_while_its_port_is_awaite
         assert [task["Status"]["State"] for task in await api.get("/tasks")] == ["running"]
 
 
-async def test_the_countdown_starts_again_if_the_update_outlasts_it():
+async def test_the_progress_countdown_restarts_if_the_update_outlasts_it():
     web = a_service("web", update_config=pb.UpdateConfig(monitor_ns=10**8))
     web.update_status.state = pb.UPDATE_STATE_UPDATING
 

@@ -82,7 +82,7 @@ async def list_secrets(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
 
 
 @pytest.mark.parametrize("new_ca", ["another", "none"])
-async def test_replacing_the_authority_locks_its_clients_out_and_ends_their_connections(
+async def test_replacing_the_ca_locks_out_its_clients_and_ends_their_connections(
     url: str, known: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_ca: str
 ) -> None:
     monkeypatch.setattr(tls_listener, "AUTHORITY_CHECK_SECONDS", 0.01)
@@ -158,7 +158,7 @@ def is_probed(port: int) -> bool:
     )
 
 
-async def test_a_client_whose_connection_breaks_is_noticed_without_a_new_line(known: Path) -> None:
+async def test_a_broken_client_connection_is_noticed_without_a_new_log_line(known: Path) -> None:
     fixture = make_fixture(a_service("web"))
     fixture.control.log_source = source = ScriptedLogs(pb.ServiceLogsResponse(lines=[a_line("one")]))
     api = EngineAPI([], FakeNode(fixture))

@@ -30,7 +30,7 @@ def engine(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("info", "name"), UNSUPPORTED)
-def test_an_unsupported_engine_is_refused_by_name_unless_it_is_asked_for(engine, info, name):
+def test_an_unsupported_engine_is_refused_by_name_unless_explicitly_requested(engine, info, name):
     engine.info.update(info)
     config = DaemonConfig(Path("/state"), Path("/socket"), docker_host=engine.url)
 
@@ -77,7 +77,7 @@ def kernel_warnings(monkeypatch, programs, missing_module=""):
         return checks.check_kernel()
 
 
-def test_a_complete_host_gets_no_warning(monkeypatch):
+def test_a_host_that_meets_all_requirements_gets_no_warning(monkeypatch):
     assert kernel_warnings(monkeypatch, {"nft", "dnf"}) == []
 
 
@@ -96,14 +96,16 @@ def test_missing_nftables_is_named_with_the_hosts_package_manager(monkeypatch, p
 
 
 @pytest.mark.parametrize("package_manager", ["dnf", "apt-get"])
-def test_missing_br_netfilter_is_named_and_its_package_only_where_that_exists(monkeypatch, package_manager):
+def test_missing_br_netfilter_is_reported_with_its_package_only_where_that_exists(
+    monkeypatch, package_manager
+):
     (warning,) = kernel_warnings(monkeypatch, {"nft", package_manager}, "br_netfilter")
 
     assert "no module br_netfilter" in warning
     assert ("kernel-modules-extra" in warning) is (package_manager == "dnf")
 
 
-def test_the_snaps_engine_is_refused_unless_the_host_is_a_node_already(engine, tmp_path):
+def test_docker_from_snap_is_refused_unless_the_host_is_already_a_node(engine, tmp_path):
     engine.info["DockerRootDir"] = "/var/snap/docker/common/var-lib-docker"
     flags = replace(FLAGS, state_dir=tmp_path)
 
@@ -114,7 +116,7 @@ def test_the_snaps_engine_is_refused_unless_the_host_is_a_node_already(engine, t
     assert "snap remove docker" in checks.check_engine(flags, engine.url).warnings[0]
 
 
-def test_podman_is_known_by_its_version_too(engine):
+def test_podman_is_also_detected_from_its_version_response(engine):
     engine.answers["GET /version"] = lambda request: request.say(200, PODMAN)
 
     with pytest.raises(FailedPrecondition, match="the engine is Podman"):
@@ -153,7 +155,7 @@ def test_the_check_for_moving_an_engine_fails_while_it_is_in_a_docker_swarm(engi
         checks.check_engine_can_move(FLAGS, checks.check_engine(FLAGS, engine.url))
 
 
-def test_systemd_listens_only_where_the_daemons_flags_say():
+def test_the_systemd_socket_listens_only_on_addresses_in_the_daemons_flags():
     files = Systemd().files(replace(FLAGS, socket=Path("/run/a.sock"), docker_socket="none"), as_docker=False)
 
     lines = files[Path("/etc/systemd/system/swarmlet.socket")].splitlines()

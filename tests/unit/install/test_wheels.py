@@ -24,7 +24,7 @@ def installed_by_setup_py(site, *files):
 
 
 @pytest.mark.integration
-def test_plain_python_that_was_installed_without_a_wheel_is_copied_to_hosts(tmp_path):
+def test_a_pure_python_package_installed_without_a_wheel_is_copied_to_hosts(tmp_path):
     installed = installed_by_setup_py(tmp_path / "site", "__init__.py")
 
     wheel = wheels.repack(installed, wheels.fitting_tag(installed, {"py3-none-any"}))
@@ -35,7 +35,7 @@ def test_plain_python_that_was_installed_without_a_wheel_is_copied_to_hosts(tmp_
     assert (tmp_path / "host/old_style/__init__.py").read_text() == "ANSWER = 42\n"
 
 
-def test_what_was_compiled_here_without_a_wheel_is_not_copied(tmp_path):
+def test_a_locally_compiled_package_without_a_wheel_is_not_copied(tmp_path):
     installed = installed_by_setup_py(tmp_path, "__init__.py", "fast.so")
 
     assert wheels.fitting_tag(installed, {"py3-none-any"}) == ""
@@ -48,7 +48,7 @@ def test_a_host_gets_the_tested_versions_for_its_own_python():
     assert old["soupsieve"] != new["soupsieve"]
 
 
-def test_a_package_is_copied_only_in_the_version_that_the_host_is_to_get():
+def test_a_package_is_copied_only_in_the_version_that_the_host_needs():
     versions = {"click": metadata.version("click"), "rich": "0.1"}
 
     assert list(wheels.copyable(versions, {"py3-none-any"})) == ["click"]

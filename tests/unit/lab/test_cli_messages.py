@@ -30,7 +30,7 @@ def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return lab
 
 
-def test_env_names_the_lab_that_was_asked_for(made: SimpleNamespace, tmp_path: Path) -> None:
+def test_env_points_to_the_requested_lab(made: SimpleNamespace, tmp_path: Path) -> None:
     named = CliRunner().invoke(cli.lab, ["env", "--dir", str(tmp_path)])
     known = CliRunner().invoke(cli.lab, ["env"], env={"SWARMLET_LAB_DIR": str(tmp_path)})
 
@@ -38,7 +38,7 @@ def test_env_names_the_lab_that_was_asked_for(made: SimpleNamespace, tmp_path: P
     assert known.stdout == "export SWARMLET_HOST=unix:///s\n"
 
 
-def test_env_is_for_a_shell_whatever_the_directory_is_called(made: SimpleNamespace) -> None:
+def test_env_output_is_shell_safe_for_any_directory_name(made: SimpleNamespace) -> None:
     made.layout.nodes[0].host = "unix:///my lab/s"
 
     lines = CliRunner().invoke(cli.lab, ["env"]).stdout

@@ -50,7 +50,7 @@ def test_secrets_of_a_node_that_left_its_first_swarm_are_gone_with_the_lab(tmp_p
     assert not secret.parent.parent.exists()
 
 
-def test_secrets_are_gone_with_a_lab_that_lost_its_layout(tmp_path: Path) -> None:
+def test_secrets_are_removed_with_a_lab_whose_layout_file_is_missing(tmp_path: Path) -> None:
     node_id = an_id("node")
     lab, secret = _lab_with_secret(tmp_path, node_id, node_id)
     lab.nodes[0].directory.mkdir()

@@ -98,7 +98,7 @@ def test_a_mistyped_address_is_not_kept(place):
     assert layout.load(made.directory) == made
 
 
-def test_a_folder_with_another_programs_lab_json_is_no_lab(place):
+def test_a_folder_with_another_programs_lab_json_is_not_treated_as_a_lab(place):
     (place / "lab.json").write_text('{"experiment": 1}')
     (place / "images").mkdir()
 
@@ -135,7 +135,7 @@ def test_a_node_that_has_joined_again_is_known_by_its_new_id(place, monkeypatch)
     assert (killed, nodes["worker1"].id) == (["new"], "new")
 
 
-def test_a_promoted_worker_stands_in_for_the_managers(place, monkeypatch):
+def test_a_promoted_worker_is_used_when_the_original_managers_are_gone(place, monkeypatch):
     made = stopped_lab(place)
 
     async def query(_, node):
@@ -148,7 +148,7 @@ def test_a_promoted_worker_stands_in_for_the_managers(place, monkeypatch):
     assert asyncio.run(cluster.Lab(made).leader()) == "worker1"
 
 
-def test_kill_of_the_first_host_leaves_the_control_group_of_the_tenth(place, monkeypatch):
+def test_killing_host_1_spares_the_cgroup_of_host_10(place, monkeypatch):
     made = layout.plan(place / "lab", managers=1, workers=10, runtime="docker", hosts=True, network="192.0.2")
     first, tenth = (place / f"{backends.group_prefix(made.id)}worker{number}" for number in (1, 10))
     first.mkdir()

@@ -51,7 +51,7 @@ def test_an_unreachable_engine_raises_unavailable(tmp_path: Path, monkeypatch: p
         containers.remove("", "node1")
 
 
-def test_image_of_the_example_is_made_where_the_engine_lacks_it(
+def test_the_example_image_is_built_if_the_engine_lacks_it(
     engine: MockEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     busybox = tmp_path / "busybox"
@@ -102,7 +102,7 @@ def test_an_engine_that_makes_no_network_is_not_chosen_and_its_reason_is_shown(e
     assert len(lines) == 1 and "no free address pool" in lines[0]
 
 
-def test_a_remote_engine_is_not_said_to_be_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_remote_engine_is_not_reported_as_unresponsive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_HOST", "ssh://server.invalid")
     lines: list[str] = []
 

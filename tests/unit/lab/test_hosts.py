@@ -96,7 +96,7 @@ def test_an_engine_gets_every_image_once(engine: Engine, tmp_path: Path) -> None
     assert engine.taken[0][1] == (tmp_path / "fs.tar").read_bytes()
 
 
-def test_images_that_are_loaded_at_once_all_arrive_once(engine: Engine, tmp_path: Path) -> None:
+def test_concurrently_loaded_images_each_arrive_once(engine: Engine, tmp_path: Path) -> None:
     names = [f"web:{number}" for number in range(8)]
     file, together = tar(tmp_path / "fs.tar", "bin/sh"), threading.Barrier(len(names))
 
@@ -113,7 +113,7 @@ def test_images_that_are_loaded_at_once_all_arrive_once(engine: Engine, tmp_path
     ]
 
 
-def test_an_image_without_a_tag_is_the_latest(engine: Engine, tmp_path: Path) -> None:
+def test_an_image_without_a_tag_defaults_to_latest(engine: Engine, tmp_path: Path) -> None:
     images.keep(tar(tmp_path / "fs.tar", "bin/sh"), "localhost:5000/web", tmp_path / "images")
 
     engines.load_missing(engine.path, tmp_path / "images", tmp_path)
@@ -136,7 +136,7 @@ def test_a_refused_image_is_reported_once_and_the_others_are_still_loaded(
     assert engines.load_missing(engine.path, tmp_path / "images", tmp_path) == []
 
 
-def test_an_engine_that_is_off_is_told_and_gets_the_image_later(tmp_path: Path) -> None:
+def test_a_stopped_engine_is_reported_and_gets_the_image_later(tmp_path: Path) -> None:
     images.keep(tar(tmp_path / "fs.tar", "bin/sh"), "web:1", tmp_path / "images")
 
     assert len(engines.load_missing(tmp_path / "engine.sock", tmp_path / "images", tmp_path)) == 1
@@ -145,7 +145,7 @@ def test_an_engine_that_is_off_is_told_and_gets_the_image_later(tmp_path: Path) 
         assert engines.load_missing(server.path, tmp_path / "images", tmp_path) == []
 
 
-def test_a_ping_tells_a_live_engine_from_none(engine: Engine, tmp_path: Path) -> None:
+def test_a_ping_distinguishes_a_running_engine_from_a_missing_one(engine: Engine, tmp_path: Path) -> None:
     assert engines.engine_responds(engine.path)
     assert not engines.engine_responds(tmp_path / "none.sock")
 
@@ -156,14 +156,14 @@ def test_an_image_has_exactly_one_source_of_its_name(tmp_path: Path, member: str
         images.keep(tar(tmp_path / "image.tar", member), name, tmp_path / "images")
 
 
-def test_what_is_no_tar_is_no_image(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_tar_archive_is_refused_as_an_image(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
 
     with pytest.raises(InvalidArgument, match="not an image"):
         images.keep(tmp_path / "notes.txt", "web:1", tmp_path / "images")
 
 
-def test_the_plan_of_a_host_comes_back_as_it_was_written(tmp_path: Path) -> None:
+def test_a_host_plan_survives_a_save_and_load(tmp_path: Path) -> None:
     plan = Plan("manager1", [Service("dockerd", ["dockerd"], "/s", "/l", is_engine=True, images="/i")])
 
     plan.save(tmp_path)

@@ -55,7 +55,7 @@ def host_in(directory):
 
 
 @pytest.mark.root
-def test_a_machine_that_has_not_changed_its_root_runs_nothing(machines, tmp_path):
+def test_a_command_is_refused_on_a_machine_that_has_not_booted(machines, tmp_path):
     machines._start("node1")
 
     with pytest.raises(AssertionError, match="has not booted"):
@@ -92,7 +92,7 @@ def test_two_groups_of_machines_have_different_networks(machines, tmp_path):
 
 
 @pytest.mark.root
-def test_a_process_of_this_machine_is_not_taken_for_a_host(tmp_path):
+def test_a_local_process_is_not_mistaken_for_a_lab_host(tmp_path):
     command = hosts.inside(os.getpid(), tmp_path, ["touch", str(tmp_path / "touched")])
 
     assert subprocess.run(command, check=False).returncode != 0

@@ -41,9 +41,7 @@ def test_the_same_directory_gets_the_same_addresses_again(tmp_path: Path) -> Non
     assert [node.address for node in first.nodes] == [node.address for node in second.nodes]
 
 
-def test_a_lab_keeps_away_from_addresses_where_somebody_listens(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_lab_avoids_addresses_that_have_listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     taken = planned(tmp_path / "lab").nodes[1].address
     monkeypatch.setattr(layouts, "can_listen", lambda address: address != taken)
 
@@ -52,7 +50,7 @@ def test_a_lab_keeps_away_from_addresses_where_somebody_listens(
     assert taken not in [node.address for node in layout.nodes]
 
 
-def test_a_lab_keeps_away_from_the_addresses_of_tasks(tmp_path: Path) -> None:
+def test_a_lab_avoids_the_addresses_of_tasks(tmp_path: Path) -> None:
     networks = {int(planned(tmp_path / str(i)).nodes[0].address.split(".")[1]) for i in range(200)}
 
     assert not networks & set(range(64, 128))
@@ -90,7 +88,7 @@ def test_a_directory_without_a_lab_is_not_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", json.dumps({"nodes": [{"name": "x"}]}), "[]"])
-def test_a_damaged_layout_is_named_as_such(tmp_path: Path, text: str) -> None:
+def test_a_damaged_layout_file_is_reported_as_damaged(tmp_path: Path, text: str) -> None:
     (tmp_path / "lab.json").write_text(text)
 
     with pytest.raises(FailedPrecondition, match="lab down"):
@@ -154,7 +152,7 @@ def test_hosts_share_a_private_network_that_the_machine_has_no_route_to(tmp_path
     assert len({node.address for node in layout.nodes}) == 3
 
 
-def test_a_machine_with_routes_to_everything_has_no_place_for_hosts(tmp_path: Path) -> None:
+def test_hosts_are_refused_if_the_machine_has_routes_to_every_candidate_network(tmp_path: Path) -> None:
     with pytest.raises(FailedPrecondition, match="routes"):
         planned_hosts(tmp_path / "lab", ["192.168.0.0/16"])
 

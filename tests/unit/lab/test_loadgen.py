@@ -66,7 +66,7 @@ async def test_a_complete_response_counts_as_a_success_with_its_body() -> None:
         (b"HTTP/1.1 503 Unavailable\r\nContent-Length: 0\r\n\r\n", "status 503"),
     ],
 )
-async def test_anything_but_a_whole_answer_is_a_failure_with_its_reason(answer: bytes, reason: str) -> None:
+async def test_an_incomplete_response_is_a_failure_with_its_reason(answer: bytes, reason: str) -> None:
     async with serving(answering(answer)) as url:
         outcome = await fetch(url)
 
@@ -82,7 +82,7 @@ async def test_a_refused_connection_is_a_failure() -> None:
     assert outcome.failures == {"connect: Connection refused": 1}
 
 
-async def test_a_server_that_never_answers_fails_by_time() -> None:
+async def test_a_request_to_an_unresponsive_server_times_out() -> None:
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
 
@@ -92,7 +92,7 @@ async def test_a_server_that_never_answers_fails_by_time() -> None:
     assert outcome.failures == {"timed out": 1}
 
 
-async def test_a_request_that_is_sent_late_has_as_much_time_as_others(
+async def test_a_request_that_is_sent_late_gets_the_full_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving(answering(HELLO)) as url:

@@ -15,7 +15,7 @@ __all__ = ["peers"]
 
 @pytest.mark.integration
 @pytest.mark.root
-def test_a_cut_node_reaches_nobody_and_is_reached_by_nobody(peers: list[Peer]) -> None:
+def test_a_partitioned_node_can_neither_send_nor_receive(peers: list[Peer]) -> None:
     cut, other, _ = peers
 
     partitions.cut(LAB, cut.name, 1, [])
@@ -25,7 +25,7 @@ def test_a_cut_node_reaches_nobody_and_is_reached_by_nobody(peers: list[Peer]) -
 
 
 @pytest.mark.root
-def test_a_cut_node_still_reaches_itself(peers: list[Peer]) -> None:
+def test_a_partitioned_node_still_reaches_itself(peers: list[Peer]) -> None:
     cut = peers[0]
 
     partitions.cut(LAB, cut.name, 1, [])
@@ -35,7 +35,7 @@ def test_a_cut_node_still_reaches_itself(peers: list[Peer]) -> None:
 
 
 @pytest.mark.root
-def test_the_others_still_reach_each_other(peers: list[Peer]) -> None:
+def test_nodes_outside_a_partition_still_reach_each_other(peers: list[Peer]) -> None:
     cut, one, two = peers
 
     partitions.cut(LAB, cut.name, 1, [])
@@ -46,7 +46,7 @@ def test_the_others_still_reach_each_other(peers: list[Peer]) -> None:
 
 @pytest.mark.integration
 @pytest.mark.root
-def test_established_connections_go_silent_and_come_back(peers: list[Peer]) -> None:
+def test_established_connections_stall_during_a_partition_and_resume_afterwards(peers: list[Peer]) -> None:
     cut, other, _ = peers
     assert cut.send_request("open", other)
 
@@ -59,7 +59,7 @@ def test_established_connections_go_silent_and_come_back(peers: list[Peer]) -> N
 
 @pytest.mark.integration
 @pytest.mark.root
-def test_two_cut_nodes_do_not_reach_each_other_and_heal_one_by_one(peers: list[Peer]) -> None:
+def test_two_partitioned_nodes_do_not_reach_each_other_and_heal_independently(peers: list[Peer]) -> None:
     one, two, other = peers
 
     partitions.cut(LAB, one.name, 1, [])
@@ -74,14 +74,14 @@ def test_two_cut_nodes_do_not_reach_each_other_and_heal_one_by_one(peers: list[P
 
 
 @pytest.mark.root
-def test_the_members_of_a_group_are_its_live_processes(peers: list[Peer]) -> None:
+def test_a_cgroup_lists_only_its_live_processes(peers: list[Peer]) -> None:
     peer = peers[0]
     assert peer.group is not None
 
     assert processes.members(peer.group) == {peer.process.pid}
 
 
-def test_without_root_a_cut_says_that_it_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_partition_without_root_reports_that_it_needs_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
 
     with pytest.raises(PermissionDenied, match="root"):

@@ -34,7 +34,7 @@ def test_a_process_is_found_though_no_environment_can_be_read(lab, monkeypatch):
     assert pidfiles.find_all(lab) == frozenset()
 
 
-def test_a_file_from_before_a_reboot_does_not_name_the_process_that_has_its_pid_now(lab):
+def test_a_pid_file_from_before_a_reboot_does_not_match_a_process_that_reuses_the_pid(lab):
     pidfiles.directory(lab).mkdir()
     (pidfiles.directory(lab) / "manager1.pid").write_text(f"{os.getpid()}\n")
 

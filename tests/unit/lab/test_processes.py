@@ -119,7 +119,7 @@ def test_down_kills_leftover_processes_by_their_marker_without_a_layout_file(tmp
     assert not directory.exists()
 
 
-def test_clearing_spares_the_files_of_others(tmp_path: Path) -> None:
+def test_clearing_a_lab_spares_unrelated_files(tmp_path: Path) -> None:
     (tmp_path / "manager1").mkdir()
     (tmp_path / "manager1" / "daemon.log").touch()
     (tmp_path / "notes.txt").write_text("mine")

@@ -71,7 +71,7 @@ def test_a_root_without_python_is_refused(made: Path) -> None:
         ("echo libz.so.1: cannot open >&2; exit 127", "libz.so.1: cannot open"),
     ],
 )
-def test_a_root_whose_python_does_not_do_is_refused(made: Path, program: str, said: str) -> None:
+def test_a_root_file_system_with_an_unsuitable_python_is_refused(made: Path, program: str, said: str) -> None:
     busybox = shutil.which("busybox")
     if busybox is None:
         pytest.skip("busybox is not installed")

@@ -160,7 +160,7 @@ def test_a_connection_failure_is_reported_with_its_cause() -> None:
         'Negotiate, Basic realm="test"',
     ],
 )
-def test_one_of_several_ways_to_ask_for_credentials_is_enough(challenge: str) -> None:
+def test_one_supported_scheme_among_several_auth_challenges_is_enough(challenge: str) -> None:
     """As Gitea offers both."""
     basic = f"Basic {base64.b64encode(b'web:pw').decode()}"
 
@@ -178,7 +178,7 @@ def test_one_of_several_ways_to_ask_for_credentials_is_enough(challenge: str) ->
 
 
 @pytest.mark.integration
-def test_a_registry_is_trusted_by_the_authorities_of_the_system_and_by_all_of_the_engines(
+def test_a_registry_is_verified_against_the_systems_cas_and_all_of_the_engines_cas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path / "certs.d" / "r"
@@ -227,7 +227,7 @@ def test_an_insecure_registry_needs_no_certificate_whatever_the_environment_trus
 
 @pytest.mark.integration
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_no_proxy_is_asked_for_a_registry_on_this_machine(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_proxy_is_used_for_a_local_registry(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_path: str, _request: BaseHTTPRequestHandler) -> Answer:
         return 502, {}, b""
 
@@ -242,7 +242,9 @@ def test_no_proxy_is_asked_for_a_registry_on_this_machine(host: str, monkeypatch
 
 
 @pytest.mark.integration
-def test_what_a_mirror_does_not_have_is_asked_of_the_registry_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_image_missing_from_a_mirror_is_requested_from_the_registry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     seen: list[str | None] = []
 
     def without(_path: str, request: BaseHTTPRequestHandler) -> Answer:
@@ -260,7 +262,7 @@ def test_what_a_mirror_does_not_have_is_asked_of_the_registry_itself(monkeypatch
         look_up(ImageReference.parse("web:1"))
 
 
-def test_a_missing_tag_on_a_registry_without_tls_is_the_only_reason(registry: str) -> None:
+def test_a_missing_tag_on_a_plain_http_registry_is_reported_without_tls_errors(registry: str) -> None:
     with pytest.raises(RegistryError, match=f"^{registry} has no {registry}/team/web:2$"):
         look_up(ImageReference.parse(f"{registry}/team/web:2"), Credentials("web", PASSWORD))
 
@@ -282,7 +284,7 @@ def test_a_token_request_has_no_manifest_accept_header_and_its_error_status_is_r
             look_up(ImageReference.parse(f"{address}/web"))
 
 
-def test_a_registry_is_asked_through_the_proxy_of_the_engine(
+def test_a_registry_is_queried_through_the_engines_proxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "all_proxy", "no_proxy"):
@@ -386,7 +388,7 @@ LOGINS = [Credentials("web", PASSWORD), Credentials(identity_token="kept")]
         *((login, "front") for login in (*LOGINS, Credentials(registry_token="front"))),
     ],
 )
-def test_a_registry_to_which_another_redirects_gets_only_its_own_token(
+def test_a_redirect_target_registry_gets_only_its_own_token(
     credentials: Credentials, front_token: str, known_digest: str
 ) -> None:
     with (

@@ -68,7 +68,7 @@ def test_only_the_insecure_addresses_of_a_name_go_without_verified_tls(tmp_path)
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"insecure-registries": "r.example"}', "{"])
-def test_a_damaged_configuration_trusts_nobody(text, tmp_path):
+def test_a_damaged_configuration_marks_no_registry_as_insecure(text, tmp_path):
     (tmp_path / "daemon.json").write_text(text)
 
     assert endpoints("r.example", tmp_path, nowhere) == [Endpoint("https://r.example")]

@@ -52,7 +52,7 @@ async def test_a_rate_limit_is_recognized_with_its_retry_delay(header, seconds):
     assert (found.is_rate_limited, found.retry_seconds) == (True, seconds)
 
 
-async def test_a_credential_helper_renews_what_has_expired(tmp_path, monkeypatch):
+async def test_a_credential_helper_renews_expired_credentials(tmp_path, monkeypatch):
     helper = tmp_path / "docker-credential-cloud"
     helper.write_text("""#!/bin/sh\ncat >/dev/null; echo '{"Username": "web", "Secret": "fresh"}'\n""")
     helper.chmod(0o755)

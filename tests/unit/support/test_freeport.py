@@ -10,7 +10,7 @@ COUNT = 1000
 
 
 @pytest.mark.integration
-def test_no_port_is_returned_twice_in_one_process_or_to_two():
+def test_no_port_is_returned_twice_within_or_across_processes():
     program = f"from tests.freeport import free_port; print(*(free_port() for _ in range({COUNT})))"
 
     own = [free_port() for _ in range(COUNT)]

@@ -28,7 +28,7 @@ def test_a_series_that_is_flat_in_the_last_third_has_no_growth(values):
         pytest.param([max(number, 19) for number in ROUNDS], id="only late"),
     ],
 )
-def test_a_leak_of_one_in_each_round_is_found(values):
+def test_a_leak_of_one_unit_per_round_is_detected(values):
     assert growth(values) == pytest.approx(10, abs=1)
 
 

@@ -51,7 +51,7 @@ async def test_non_zero_exit_code_fails_the_task() -> None:
     assert failure.value.exit_code == 3
 
 
-async def test_prepare_rejects_when_told_so() -> None:
+async def test_prepare_rejects_the_task_when_configured_to() -> None:
     runtime = runtime_with(Behaviour(reject="No such image: demo:1"))
 
     with pytest.raises(TaskRejected, match="No such image"):
@@ -60,7 +60,7 @@ async def test_prepare_rejects_when_told_so() -> None:
     assert await runtime.leftovers() == []
 
 
-async def test_start_fails_when_told_so() -> None:
+async def test_start_fails_when_configured_to() -> None:
     controller = controller_of(runtime_with(Behaviour(fail_start="no luck")), make_task())
     await controller.prepare()
 

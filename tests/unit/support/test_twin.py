@@ -40,7 +40,7 @@ class TestGenerator:
         assert generate(7, 12) == generate(7, 12) != generate(8, 12)
         assert count_acts(generate(7, 12)) >= 12
 
-    def test_forty_seeds_have_every_mount_and_every_command(self):
+    def test_forty_seeds_cover_every_mount_and_every_command(self):
         steps = [step for seed in range(1, 41) for step in generate(seed, 12)]
 
         assert {step[2] for step in steps if step[0] == "mount"} >= MOUNTS.keys()
@@ -102,7 +102,9 @@ class TestJudge:
             ("up", "NOT updated in volume shop_dir-conf: other\nconf/site", "task-1", False),
         ],
     )
-    def test_a_row_covers_only_its_commands_kinds_and_words(self, verb, output, ours, passes):
+    def test_a_known_difference_row_covers_only_its_own_commands_kinds_and_words(
+        self, verb, output, ours, passes
+    ):
         assert (kinds(Outcome(verb, output, web(site="git-2"), web(site=ours))) == []) == passes
 
     @pytest.mark.parametrize(
@@ -123,7 +125,7 @@ class TestJudge:
 
         assert (kinds(outcome) == []) == passes
 
-    def test_each_up_must_name_what_the_checkout_has_and_a_service_lacks(self):
+    def test_each_up_must_report_files_that_the_checkout_has_and_a_service_lacks(self):
         judging = Judge(read_table(TABLE))
         given = {"started": {"web"}, "checkout": {"./conf/site": "local-1"}}
         judging.accept(Outcome("up", "NOT sent: conf/site", web(site="local-1"), web(), **given))
@@ -157,7 +159,7 @@ class TestJudge:
         assert (kinds(Outcome("up", "", web(site="local-1"), web()), judging) == []) == passes
         assert kinds(later, judging) == ["untracked files"]
 
-    def test_a_difference_that_was_named_passes_until_it_changes(self):
+    def test_a_reported_difference_is_accepted_until_it_changes(self):
         judging = Judge(read_table(TABLE))
         judging.accept(Outcome("up", "NOT updated in v: conf/site", web(site="git-2"), web(site="task-1")))
 
@@ -180,7 +182,7 @@ class TestJudge:
 
         assert (kinds(Outcome("exec", "", web(site="task-1"), web(site="git-1")), judging) == []) == passes
 
-    def test_outdated_files_must_be_named_again_or_be_brought(self):
+    def test_outdated_files_must_be_reported_again_or_updated(self):
         judging, views = Judge(read_table(TABLE)), (web(site="git-2"), web(site="git-1"))
         judging.accept(Outcome("restart", "web has other files: conf/site", *views))
 
@@ -212,7 +214,7 @@ class TestJudge:
         with pytest.raises(ValueError, match="this row needs"):
             read_table(row)
 
-    def test_every_row_of_the_manual_is_read(self):
+    def test_every_row_of_the_manuals_differences_table_is_parsed(self):
         text = judge.TABLE.read_text()
         rows = read_table(text)
 
@@ -221,13 +223,13 @@ class TestJudge:
 
 
 class TestShrink:
-    def test_only_the_steps_that_the_failure_needs_stay(self):
+    def test_shrinking_keeps_only_the_steps_that_the_failure_needs(self):
         needed = [("service", "web"), ("write", "a", "git-1"), ("clone",), ("compose", "run", "web")]
         steps = [needed[0], ("service", "db"), ("image", "db", "2"), UP, needed[1], UP, UP, *needed[2:]]
 
         assert shrink(steps, lambda rest: set(needed) <= set(rest), seconds=60) == needed
 
-    def test_the_first_guess_has_the_steps_about_what_differs(self):
+    def test_the_first_shrinking_attempt_keeps_the_steps_related_to_the_difference(self):
         mount, save = ("mount", "web", "a.ini", "./a.ini"), ("compose", "exec", "web", "save", "a.ini")
         needed = [("service", "web"), mount, ("write", "a.ini", "git-1"), UP, save, UP]
         others = [("service", "db"), ("mount", "web", "data", "./data"), ("write", "b", "git-2"), UP]
@@ -236,7 +238,7 @@ class TestShrink:
 
         assert found[0] == needed
 
-    def test_nothing_is_tried_when_the_time_is_over(self):
+    def test_shrinking_stops_when_its_time_is_up(self):
         steps = generate(1, 12)
 
         assert shrink(steps, pytest.fail, seconds=-1) == steps
@@ -262,7 +264,7 @@ def test_a_pull_keeps_the_servers_data_and_inodes_and_a_clone_lacks_ignored_file
 
 @pytest.mark.integration
 @pytest.mark.parametrize("has_git", [True, False])
-def test_a_colleague_gets_what_is_shared_and_keeps_an_older_ignored_file(tmp_path, has_git):
+def test_a_colleagues_checkout_gets_shared_files_and_keeps_an_older_ignored_file(tmp_path, has_git):
     checkouts = Checkouts(tmp_path, "shop", has_git=has_git)
     files = {".gitignore": "*.local\n", "conf/theme/style": "git-1", "users.local": "local-2"}
     checkouts.commit(files)

@@ -39,7 +39,7 @@ def test_each_mutant_deletes_exactly_one_statement_that_has_an_effect():
 
 
 @pytest.mark.parametrize("part", PARTS.values(), ids=PARTS)
-def test_a_part_names_only_existing_paths(part):
+def test_each_mutation_target_names_only_existing_paths(part):
     paths = [f"swarmlet/{name}" for name in part.sources] + [
         f"tests/{name}" for name in (*part.tests, *part.root_tests)
     ]
@@ -96,7 +96,7 @@ def judge(directory, files, sources):
 
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_a_mutant_is_caught_if_it_fails_loops_or_hangs_but_not_if_it_only_gets_no_processor(tmp_path):
+def test_a_mutant_is_caught_if_it_fails_or_loops_or_hangs_but_not_if_it_is_starved_of_cpu(tmp_path):
     verdicts = {
         "def price(): return 3": "test_cart.py::test_total",
         "def price(): return 1 + 1": "",

@@ -47,7 +47,7 @@ def test_a_second_run_repeats_only_the_part_that_failed(checkout, capsys):
     assert (checkout / "good.ran").read_text() == "x"
 
 
-def test_a_change_of_any_source_file_forgets_what_has_passed(checkout):
+def test_a_change_to_any_source_file_invalidates_earlier_passes(checkout):
     on_demand.main(["slow", "--only", "good"])
 
     (checkout / "new.py").touch()

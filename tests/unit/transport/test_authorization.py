@@ -68,7 +68,7 @@ async def test_manager_may_call_every_method(method: str) -> None:
 
 
 @pytest.mark.parametrize("method", [STREAM_STREAM, RENEW])
-async def test_worker_may_call_what_every_node_needs(method: str) -> None:
+async def test_a_worker_may_call_the_methods_that_every_node_needs(method: str) -> None:
     async with serving(lambda: SERVER) as served:
         async with connected(served, CLUSTER.worker("w1")) as made:
             response = await call(made, method)
@@ -78,7 +78,7 @@ async def test_worker_may_call_what_every_node_needs(method: str) -> None:
 
 
 @pytest.mark.parametrize("method", [UNARY, UNARY_STREAM, MEMBERSHIP])
-async def test_worker_is_refused_what_managers_do(method: str) -> None:
+async def test_a_worker_is_refused_manager_methods(method: str) -> None:
     async with serving(lambda: SERVER) as served:
         async with connected(served, CLUSTER.worker("w1")) as made:
             code, text = await refusal(made, method)
@@ -89,7 +89,7 @@ async def test_worker_is_refused_what_managers_do(method: str) -> None:
 
 
 @pytest.mark.parametrize("method", [UNLISTED, "/swarmlet.v1.Raft2/Stream", "/swarmlet.v1.Unknown/Method"])
-async def test_method_that_no_table_names_is_refused_to_managers_too(method: str) -> None:
+async def test_a_method_missing_from_the_access_table_is_refused_even_for_managers(method: str) -> None:
     async with serving(lambda: SERVER) as served:
         async with connected(served, CLUSTER.manager("m2")) as made:
             code, text = await refusal(made, method)
@@ -165,7 +165,7 @@ async def test_certificate_for_another_cluster_of_the_same_ca_is_refused() -> No
     assert text == "node m2 belongs to another swarm"
 
 
-async def test_certificate_of_a_route_passes_for_no_node() -> None:
+async def test_a_route_certificate_is_not_accepted_as_a_node_certificate() -> None:
     issued = sign_with_root(CLUSTER.root, "*.swarm-manager", CLUSTER.now)
     route = replace(SERVER, certificate_pem=issued.chain_pem.encode(), key_pem=issued.key_pem)
 
@@ -233,7 +233,7 @@ async def test_client_without_tls_is_refused() -> None:
         pytest.param(CLUSTER.expired_manager("m1"), "m1", id="an expired certificate"),
     ],
 )
-async def test_server_that_is_not_the_target_is_refused(server: Identity, target: str) -> None:
+async def test_a_server_with_an_unexpected_identity_is_refused(server: Identity, target: str) -> None:
     async with serving(lambda: server) as served:
         async with connected(served, CLUSTER.manager("m3"), target=target) as made:
             code, _ = await refusal(made, RENEW)
@@ -243,7 +243,7 @@ async def test_server_that_is_not_the_target_is_refused(server: Identity, target
 
 
 @pytest.mark.parametrize("target", ["m1", MANAGER_NAME])
-async def test_server_is_known_by_its_id_and_by_its_role(target: str) -> None:
+async def test_a_server_is_verified_by_its_id_and_by_its_role(target: str) -> None:
     async with serving(lambda: SERVER) as served:
         async with connected(served, CLUSTER.worker("w1"), target=target) as made:
             response = await call(made, RENEW)

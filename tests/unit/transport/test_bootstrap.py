@@ -76,7 +76,7 @@ async def test_garbage_gets_no_certificate_is_not_logged_and_does_not_stop_the_s
     assert identity.node_id == "n9"
 
 
-async def test_body_that_is_no_request_is_refused() -> None:
+async def test_a_body_that_is_not_a_valid_request_is_refused() -> None:
     issuer = Issuer()
     async with bootstrap(issuer) as port:
         status, text = await post(port, b"\xff\xff\xff")
@@ -112,7 +112,7 @@ class _AtOnce(_FailureLimit):
         super().note(peer, 0.0)
 
 
-async def test_guessing_tokens_is_slowed_down_but_the_root_is_still_shown(monkeypatch) -> None:
+async def test_token_guessing_is_rate_limited_but_the_root_ca_is_still_served(monkeypatch) -> None:
     monkeypatch.setattr("swarmlet.transport.bootstrap._FailureLimit", _AtOnce)
     issuer = Issuer()
     guess = pb.IssueCertificateRequest(token="wrong").SerializeToString()
@@ -126,7 +126,7 @@ async def test_guessing_tokens_is_slowed_down_but_the_root_is_still_shown(monkey
     assert len(issuer.requests) == 10
 
 
-def test_failures_are_forgiven_with_time() -> None:
+def test_failed_attempts_expire_from_the_rate_limit() -> None:
     limit = _FailureLimit()
     for _ in range(10):
         assert limit.wait_seconds("a", 100.0) == 0
@@ -137,7 +137,7 @@ def test_failures_are_forgiven_with_time() -> None:
     assert limit.wait_seconds("a", 100.0 + limit.wait_seconds("a", 100.0)) == 0
 
 
-def test_failures_of_endless_addresses_do_not_fill_the_memory() -> None:
+def test_failure_records_for_many_addresses_use_bounded_memory() -> None:
     limit = _FailureLimit()
 
     for n in range(10_000):
@@ -147,7 +147,7 @@ def test_failures_of_endless_addresses_do_not_fill_the_memory() -> None:
 
 
 @pytest.mark.integration
-async def test_failures_of_the_cluster_do_not_count_against_the_joiner() -> None:
+async def test_cluster_side_failures_do_not_count_against_the_joining_node() -> None:
     calls = 0
 
     async def issue(request: pb.IssueCertificateRequest, peer: str) -> pb.IssueCertificateResponse:

@@ -41,9 +41,7 @@ from tests.unit.ca.builders import CLUSTER_ID, MANAGER, WORKER, Cluster
 @pytest.mark.parametrize(
     ("token", "role"), [(TOKEN, WORKER), (MANAGER_TOKEN, MANAGER)], ids=["worker", "manager"]
 )
-async def test_joiner_gets_the_identity_that_its_token_is_for(
-    token: str, role: pb.NodeRole.ValueType
-) -> None:
+async def test_a_joining_node_gets_the_role_of_its_token(token: str, role: pb.NodeRole.ValueType) -> None:
     issuer = Issuer()
     async with bootstrap(issuer) as port:
         identity, response = await join(
@@ -113,7 +111,7 @@ def server_context(identity: Identity) -> ssl.SSLContext:
     return context
 
 
-async def test_man_in_the_middle_with_another_ca_is_found_out_before_the_token_is_sent() -> None:
+async def test_a_man_in_the_middle_with_another_ca_is_detected_before_the_token_is_sent() -> None:
     other = Cluster()
     async with impostor(other.manager("m1")) as (port, seen):
         with pytest.raises(errors.Unauthenticated) as refused:
@@ -197,7 +195,7 @@ async def test_unusable_certificate_response_is_refused(issue: Issue, reason: st
         errors.Conflict,
     ],
 )
-async def test_what_the_manager_raises_reaches_the_joiner(kind: type[errors.SwarmletError]) -> None:
+async def test_a_managers_error_is_passed_to_the_joining_node(kind: type[errors.SwarmletError]) -> None:
     async def issue(_request: pb.IssueCertificateRequest, _peer: str) -> pb.IssueCertificateResponse:
         raise kind("because of that")
 
@@ -284,7 +282,7 @@ async def answering(response: bytes | None) -> AsyncIterator[int]:
         pytest.param(b"", id="nothing, and closes"),
     ],
 )
-async def test_address_of_something_else_is_unavailable_and_says_what_to_check(answer: bytes) -> None:
+async def test_an_address_of_another_service_is_unavailable_with_a_hint(answer: bytes) -> None:
     async with answering(answer) as port:
         with pytest.raises(errors.Unavailable) as raised:
             await join(cluster_address(port), TOKEN)
@@ -317,7 +315,7 @@ async def test_join_times_out_if_the_server_sends_nothing() -> None:
 
 
 @pytest.mark.integration
-async def test_manager_that_never_decides_ends_with_the_timeout() -> None:
+async def test_a_join_times_out_if_the_manager_never_responds_to_the_request() -> None:
     requested = asyncio.Event()
     released = asyncio.Event()
 

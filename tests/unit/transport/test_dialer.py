@@ -94,7 +94,7 @@ async def greeting_for(identity: Identity, address: str, target: str = "m1") -> 
             recorder.transport.abort()
 
 
-async def test_a_manager_is_let_in_by_the_name_in_its_certificate() -> None:
+async def test_a_manager_is_accepted_by_the_name_in_its_certificate() -> None:
     async with bootstrap_server() as (address, admitted):
         assert await greeting_for(CLUSTER.manager("m2"), address) == b"hello"
 

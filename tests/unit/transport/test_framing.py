@@ -10,7 +10,7 @@ from swarmlet.api.wire import MESSAGE_BYTES_MAX
 from swarmlet.transport.framing import Frames, framed
 
 
-def test_messages_come_out_as_they_went_in() -> None:
+def test_messages_survive_a_framing_round_trip() -> None:
     rng = random.Random(1)
     messages = [rng.randbytes(rng.choice([0, 1, 3, 500])) for _ in range(200)]
     sent = b"".join(map(framed, messages))

@@ -86,7 +86,7 @@ async def test_calls_of_other_nodes_continue_when_one_node_is_removed() -> None:
             lasting.cancel()
 
 
-async def test_a_demoted_manager_loses_the_streams_of_managers_and_no_other_call() -> None:
+async def test_a_demoted_manager_loses_only_its_manager_streams() -> None:
     demoted: set[str] = set()
     async with serving(lambda: SERVER, is_demoted=demoted.__contains__) as served:
         async with channel(served.address, CLUSTER.manager("m2"), target="server") as made:

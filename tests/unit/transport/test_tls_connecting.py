@@ -26,7 +26,7 @@ def on_loopback(port: int) -> tuple[Any, ...]:
     return socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)
 
 
-async def test_an_address_that_the_machine_cannot_use_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unusable_address_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as manager:
         resolve_to(monkeypatch, UNUSABLE, on_loopback(manager.getsockname()[1]))
 

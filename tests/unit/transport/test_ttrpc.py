@@ -131,7 +131,7 @@ def counting(channel: Channel) -> Any:
     return channel.unary_stream("/test.Service/Count", _same, _same)
 
 
-async def test_many_calls_at_once_get_their_own_answers(tmp_path: Path) -> None:
+async def test_concurrent_calls_each_get_their_own_response(tmp_path: Path) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
         echo = method(channel, "Echo")
 
@@ -164,7 +164,7 @@ async def test_a_handler_sees_the_callers_metadata_and_deadline(tmp_path: Path) 
     assert response == b"{'stale': '1'} 100"
 
 
-async def test_a_refusal_has_its_code_text_and_trailers(tmp_path: Path) -> None:
+async def test_an_error_response_has_its_code_message_and_trailers(tmp_path: Path) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
         with pytest.raises(CallFailed) as refusal:
             await method(channel, "Refuse")(b"")
@@ -199,7 +199,7 @@ async def test_a_call_ends_with_its_deadline_on_both_sides(tmp_path: Path) -> No
     assert failure.value.code() is StatusCode.DEADLINE_EXCEEDED
 
 
-async def test_a_method_is_cancelled_when_its_caller_goes(tmp_path: Path) -> None:
+async def test_a_handler_is_cancelled_when_its_caller_disconnects(tmp_path: Path) -> None:
     async with serving(tmp_path / "s") as methods:
         async with a_channel(tmp_path / "s") as channel:
             call = asyncio.create_task(method(channel, "Hang")(b""))
@@ -330,7 +330,7 @@ async def test_only_its_owner_may_open_the_socket(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @given(st.lists(st.tuples(st.integers(1, 2**31), st.binary(max_size=300))), st.data())
-def test_frames_come_through_however_they_are_cut(
+def test_frames_are_reassembled_however_the_stream_is_split(
     contents: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     wire = b"".join(frames.encode(stream_id, frames.DATA, content) for stream_id, content in contents)
@@ -424,7 +424,7 @@ async def test_a_bidirectional_stream_ends_when_both_sides_have_finished(tmp_pat
         assert await asyncio.to_thread(talk) == [b"A", b"B"]
 
 
-def test_commands_know_every_code_of_grpc_by_its_name() -> None:
+def test_the_cli_knows_every_grpc_status_code_by_name() -> None:
     assert {code.name: code.value for code in StatusCode} == {
         code.name: code.value[0] for code in grpc.StatusCode
     }

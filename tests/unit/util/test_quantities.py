@@ -9,7 +9,7 @@ import pytest
 from swarmlet.util.quantities import format_size, parse_moment
 
 
-def test_zero_is_the_beginning_of_unix_time_and_no_duration() -> None:
+def test_zero_parses_as_the_unix_epoch_and_not_as_a_duration() -> None:
     assert parse_moment("0", datetime(2026, 1, 2, tzinfo=UTC)) == datetime(1970, 1, 1, tzinfo=UTC)
 
 

@@ -25,7 +25,7 @@ def test_only_seconds_or_an_http_date_are_parsed(text, seconds):
     assert parse_retry_after(text) == seconds
 
 
-def test_a_date_is_counted_from_now():
+def test_a_retry_after_date_is_converted_to_a_delay_from_now():
     in_a_day = format_datetime(datetime.now(UTC) + timedelta(days=1), usegmt=True)
 
     assert parse_retry_after(in_a_day) == pytest.approx(86400, abs=600)

@@ -45,13 +45,15 @@ def ask(url, *nodes, cluster_id="swarm"):
         ("ann@one", "", manager(2, "not a host"), "ann@10.0.0.2"),
     ],
 )
-def test_another_manager_is_reached_as_the_first_one_is(given, own_label, other, learned):
+def test_a_learned_manager_is_reached_with_the_same_settings_as_the_first_host(
+    given, own_label, other, learned
+):
     contexts.save("prod", [url := f"ssh://{given}"])
 
     assert ask(url, manager(1, own_label), other) == [url, f"ssh://{learned}"]
 
 
-def test_a_manager_on_loopback_is_not_looked_for_on_this_computer():
+def test_a_managers_loopback_address_is_not_dialled_on_the_client_machine():
     contexts.save("prod", ["ssh://lab"])
 
     assert ask("ssh://lab", manager(1), manager(2, address="127.0.0.2")) == ["ssh://lab"]
@@ -86,7 +88,7 @@ def test_the_managers_of_one_swarm_are_not_kept_for_another():
     assert contexts.learned("prod") == Learned()
 
 
-def test_a_host_that_the_user_deletes_is_gone_and_the_learned_ones_stay():
+def test_a_host_that_the_user_deletes_is_dropped_and_learned_hosts_are_kept():
     contexts.save("prod", ["ssh://node1", "ssh://node2"])
     ask("ssh://node1", manager(1), manager(2), manager(3))
 

@@ -41,7 +41,7 @@ def run_in_page(directory: Path, script: str, **rows: Any) -> Any:
 
 
 @pytest.mark.integration
-def test_the_link_of_a_node_leads_to_it_also_where_another_one_has_its_name(tmp_path: Path) -> None:
+def test_a_node_link_leads_to_the_right_node_even_if_another_has_the_same_name(tmp_path: Path) -> None:
     # As after it has left the swarm and joined again.
     nodes = [node_row(a_node("one", id=node_id)) for node_id in ("former", "present")]
     script = """
@@ -96,7 +96,7 @@ def test_a_rollback_shows_what_it_would_change(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_events_say_in_words_what_has_changed(tmp_path: Path) -> None:
+def test_events_describe_their_change_in_plain_text(tmp_path: Path) -> None:
     changes = [
         {"image.old": f"my_app:1@sha256:{'a' * 64}", "image.new": f"my_app:1@sha256:{'b' * 64}"},
         {"leader.new": "false", "reachability.new": "reachable"},
@@ -116,7 +116,7 @@ def test_events_say_in_words_what_has_changed(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_silent_managers_state_is_dated_to_its_last_heartbeat(tmp_path: Path) -> None:
+def test_an_unresponsive_managers_state_is_dated_to_its_last_heartbeat(tmp_path: Path) -> None:
     script = """
         state.me.value = { heartbeatSeconds: 2 };
         const last = Date.now();
@@ -133,7 +133,7 @@ def test_a_silent_managers_state_is_dated_to_its_last_heartbeat(tmp_path: Path) 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("is_accepted", [True, False])
-def test_a_connection_that_was_accepted_has_time_for_a_slow_snapshot(tmp_path: Path, is_accepted) -> None:
+def test_an_accepted_connection_waits_for_a_slow_snapshot(tmp_path: Path, is_accepted) -> None:
     script = f"""
         WebSocket.prototype.close = () => {{}};
         globalThis.fetch = async () => Response.json({{ others: [], heartbeatSeconds: 2 }});
@@ -150,7 +150,7 @@ def test_a_connection_that_was_accepted_has_time_for_a_slow_snapshot(tmp_path: P
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("own_status", "leaves"), [(204, False), (503, True)])
-def test_a_page_that_is_behind_stays_with_a_manager_that_answers(tmp_path: Path, own_status, leaves) -> None:
+def test_a_lagging_page_stays_connected_to_a_responsive_manager(tmp_path: Path, own_status, leaves) -> None:
     script = f"""
         const {{ other }} = await import("./static/elsewhere.js");
         let hasLeft = false;
@@ -184,7 +184,7 @@ def test_a_page_that_was_logged_out_does_not_log_itself_in(tmp_path: Path) -> No
 
 
 @pytest.mark.integration
-def test_the_editor_of_a_stack_outlasts_an_election(tmp_path: Path) -> None:
+def test_the_stack_editor_survives_an_election(tmp_path: Path) -> None:
     script = """
         const { Stack } = await import("./static/stacks.js");
         state.me.value = { role: "operator" };

@@ -41,7 +41,7 @@ async def test_node_is_shown_drained_and_removed() -> None:
 
 
 @pytest.mark.parametrize("missing", ["Role", "Availability"])
-async def test_node_keeps_what_an_update_does_not_say(missing: str) -> None:
+async def test_a_node_update_keeps_omitted_fields(missing: str) -> None:
     """Else a manager would be demoted by whoever only means to label it."""
     async with an_api(a_node("one", id="one", role=pb.NODE_ROLE_MANAGER)) as api:
         node = await api.get("/nodes/one")
@@ -119,7 +119,7 @@ async def test_dockers_stack_deploy_leaves_the_secret_of_another_stack_alone(
         assert (status, await api.get("/secrets/key")) == (expected, before)
 
 
-async def test_network_is_made_as_docker_asks_for_it() -> None:
+async def test_a_network_is_created_as_the_docker_request_specifies() -> None:
     async with an_api() as api:
         requested = {
             "Name": "front",
@@ -142,7 +142,7 @@ async def test_network_is_made_as_docker_asks_for_it() -> None:
         assert await api.send_request("DELETE", "/networks/front") == (204, None)
 
 
-async def test_network_of_one_engine_is_refused_with_the_way_to_make_one_of_the_swarm() -> None:
+async def test_a_local_network_is_refused_with_a_hint_to_create_a_swarm_network() -> None:
     async with an_api() as api:
         status, found = await api.send_request("POST", "/networks/create", {"Name": "front"})
 
@@ -159,7 +159,7 @@ async def test_network_of_the_swarm_without_ipv4_is_refused() -> None:
         assert refused == (400, {"message": "IPv4 cannot be disabled in a Swarm scoped network"})
 
 
-async def test_network_goes_when_the_last_task_of_a_removed_service_has_ended() -> None:
+async def test_a_network_is_removed_once_the_last_task_of_a_removed_service_has_ended() -> None:
     network = pb.Network(id="net1", spec=pb.NetworkSpec(name="front"))
     template = pb.TaskSpec(networks=[pb.NetworkAttachmentConfig(target="net1")])
     service = a_service("web", task_template=template)
@@ -197,7 +197,7 @@ async def test_swarm_is_shown_and_its_tokens_change_on_demand() -> None:
         assert refused == (400, {"message": "invalid value for rotateWorkerToken: perhaps"})
 
 
-async def test_registries_are_not_asked_where_tasks_are_programs() -> None:
+async def test_registries_are_not_queried_with_the_process_runtime() -> None:
     async with an_api() as api:
         status, found = await api.send_request("GET", "/distribution/registry.example/some/image:1/json")
         wrong = await api.send_request("GET", "/distribution/UPPER/json")

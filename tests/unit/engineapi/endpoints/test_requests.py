@@ -12,7 +12,7 @@ from tests.unit.engineapi.api import an_api
 
 
 @pytest.mark.parametrize("prefix", ["", "/v1.24", "/v1.41", "/v1.52"])
-async def test_every_version_up_to_the_newest_is_answered(prefix: str) -> None:
+async def test_every_api_version_up_to_the_newest_is_accepted(prefix: str) -> None:
     async with an_api(a_service("web")) as api:
         (service,) = await api.get(f"{prefix}/services")
 
@@ -28,7 +28,7 @@ async def test_every_version_up_to_the_newest_is_answered(prefix: str) -> None:
         ("1..2", "invalid API version 1..2"),
     ],
 )
-async def test_other_versions_are_refused_in_dockers_words(version: str, words: str) -> None:
+async def test_unsupported_api_versions_are_refused_with_dockers_message(version: str, words: str) -> None:
     async with an_api() as api:
         for path in ("services", "containers/json"):
             status, found = await api.send_request("GET", f"/v{version}/{path}")
@@ -37,7 +37,7 @@ async def test_other_versions_are_refused_in_dockers_words(version: str, words: 
             assert found["message"].startswith(words)
 
 
-async def test_ping_says_what_the_node_is_and_which_version_it_speaks() -> None:
+async def test_ping_reports_the_nodes_swarm_status_and_api_version() -> None:
     async with an_api() as api:
         for method, path, body in (("GET", "/_ping", b"OK"), ("HEAD", "/v1.41/_ping", b"")):
             async with api.client.request(method, path) as response:
@@ -47,7 +47,7 @@ async def test_ping_says_what_the_node_is_and_which_version_it_speaks() -> None:
                 assert response.headers["Swarm"] == "active/manager"
 
 
-async def test_info_tells_the_nodes_part_in_the_swarm() -> None:
+async def test_info_reports_the_nodes_role_in_the_swarm() -> None:
     async with an_api(a_node("one", id="one"), a_node("two")) as api:
         info = await api.get("/info")
 
@@ -70,7 +70,7 @@ async def test_a_worker_refuses_cluster_requests_with_dockers_503() -> None:
 @pytest.mark.parametrize(
     "filters", ['{"name":{"web":true}}', '{"name":["web"]}', '{"label":["a=b"],"name":["we","x"]}']
 )
-async def test_filters_come_in_either_form(filters: str) -> None:
+async def test_filters_are_accepted_in_both_json_formats(filters: str) -> None:
     async with an_api(a_service("web", labels={"a": "b"}), a_service("db")) as api:
         found = await api.get("/services", filters=filters)
 
@@ -88,7 +88,7 @@ async def test_filters_come_in_either_form(filters: str) -> None:
         ('{"name":["\\ud800"]}', "invalid filter: expected strings of valid Unicode"),
     ],
 )
-async def test_filters_that_mean_nothing_are_refused(filters: str, words: str) -> None:
+async def test_invalid_filters_are_refused(filters: str, words: str) -> None:
     async with an_api() as api:
         status, found = await api.send_request("GET", "/services", params={"filters": filters})
 
@@ -114,7 +114,7 @@ async def test_filters_that_mean_nothing_are_refused(filters: str, words: str) -
         (b" " * (BODY_BYTES_MAX + 1), "application/json", 413, "the request is too large"),
     ],
 )
-async def test_a_body_that_makes_no_sense_is_refused(body: bytes, kind: str, status: int, words: str) -> None:
+async def test_a_malformed_body_is_refused(body: bytes, kind: str, status: int, words: str) -> None:
     async with an_api() as api:
         for path in ("/services/create", "/networks/create"):
             options = {"data": body, "headers": {"Content-Type": kind}}
@@ -126,7 +126,7 @@ async def test_a_body_that_makes_no_sense_is_refused(body: bytes, kind: str, sta
             assert found[1]["message"].startswith(words)
 
 
-async def test_a_body_too_large_is_refused_also_where_its_length_is_not_told() -> None:
+async def test_an_oversized_body_is_refused_even_without_a_content_length() -> None:
     async def chunks():
         for _ in range(5):
             yield b" " * (BODY_BYTES_MAX // 4)
@@ -148,7 +148,7 @@ async def test_container_endpoints_return_501_on_a_node_without_an_engine() -> N
             assert found["message"].startswith("/containers is not implemented on this node: it has no")
 
 
-async def test_what_docker_does_not_have_either_is_not_found() -> None:
+async def test_a_route_unknown_to_docker_returns_404() -> None:
     async with an_api() as api:
         assert await api.send_request("GET", "/nonsense") == (404, {"message": "page not found"})
         assert await api.send_request("PUT", "/services") == (404, {"message": "page not found"})

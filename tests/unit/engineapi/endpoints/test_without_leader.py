@@ -22,7 +22,7 @@ async def api(tmp_path):
             yield api
 
 
-async def test_networks_are_listed_as_far_as_the_manager_knows_them(api):
+async def test_networks_are_listed_from_the_managers_local_state(api):
     assert [network["Name"] for network in await api.get("/networks")] == ["front", "mine"]
 
     api.node.control = lambda _: UNAVAILABLE

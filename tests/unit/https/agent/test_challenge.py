@@ -11,7 +11,7 @@ from swarmlet.https.agent.config import CHALLENGE_PATH, THUMBPRINT_HEADER
     ("token", "expected"),
     [("aB0_-", "aB0_-.print"), ("<script>", 404), ("a/b", 404), ("", 404), ("a%0A", 404)],
 )
-async def test_only_a_token_is_answered_with_the_thumbprint(token, expected):
+async def test_only_a_valid_challenge_token_is_answered_with_the_thumbprint(token, expected):
     listener = socket.create_server(("127.0.0.1", 0))
     url = f"http://127.0.0.1:{listener.getsockname()[1]}{CHALLENGE_PATH}{token}"
 

@@ -27,7 +27,7 @@ def routers_of(table, thumbprint=""):
 
 
 @pytest.mark.parametrize("guard", ["basic-auth=missing", "forward-auth=missing:80", "forward-auth=web:81"])
-def test_a_route_whose_guard_is_missing_keeps_its_path_and_is_unavailable(guard):
+def test_a_route_whose_access_rule_data_is_missing_keeps_its_path_and_is_unavailable(guard):
     routers = routers_of(a_table("a.test:80", f"a.test/admin:80,{guard}"))
 
     own = [router for router in routers.values() if "Path(`/admin`)" in router["rule"]]
@@ -36,7 +36,7 @@ def test_a_route_whose_guard_is_missing_keeps_its_path_and_is_unavailable(guard)
     assert min(router["priority"] for router in own) > routers["a.test"]["priority"]
 
 
-def test_passwords_are_recovered_only_for_a_table_with_the_routers_own_guards():
+def test_passwords_are_recovered_only_if_the_tables_access_rules_match_the_routers():
     table = a_table("a.test:80,basic-auth=users")
     text = traefik_config(table, {}, "", ACCESS).text
 
@@ -45,7 +45,7 @@ def test_passwords_are_recovered_only_for_a_table_with_the_routers_own_guards():
         passwords_in(text, a_table("a.test:80"))
 
 
-def test_a_user_name_of_any_characters_is_the_same_in_yaml():
+def test_a_user_name_with_any_characters_survives_yaml_encoding():
     table, line = a_table("a.test:80,basic-auth=users"), "\U00020bb7\u7530\x85\u2028:{SHA}a"
     text = traefik_config(table, {}, "", Access({"users": line}, [])).text
 
@@ -53,7 +53,7 @@ def test_a_user_name_of_any_characters_is_the_same_in_yaml():
     assert passwords_in(text, table) == {"users": line}
 
 
-def test_challenges_come_before_all_routes_on_both_ports():
+def test_acme_challenges_take_priority_over_all_routes_on_both_ports():
     routers = routers_of(a_table("a.test/.well-known:80,basic-auth=users"), "thumbprint").values()
 
     for port in ("http", "https"):
@@ -61,7 +61,7 @@ def test_challenges_come_before_all_routes_on_both_ports():
         assert CHALLENGE_PATH in first["rule"]
 
 
-def test_parameters_in_any_segment_do_not_hide_a_guarded_path():
+def test_path_parameters_in_any_segment_do_not_bypass_a_protected_path():
     routers = routers_of(a_table("a.test:80", "a.test/my/admin:80,basic-auth=users"))
     pattern = routers["a.test/my/admin:spellings"]["rule"].split("`")[-2]
     refused = ["/;x/my/admin", "/my/;/admin/", "/my;x/admin;y", "/MY;x%2Fadmin"]
@@ -79,7 +79,7 @@ def middlewares_of(table, router):
     }
 
 
-def test_only_behind_a_trusted_proxy_the_allowed_addresses_are_read_from_a_header():
+def test_the_allowlist_reads_the_client_address_from_a_header_only_behind_a_trusted_proxy():
     table, allowed = a_table("a.test:80,allow=10.0.0.0/8"), {"sourceRange": ["10.0.0.0/8"]}
 
     direct, proxied = (middlewares_of(table, name)["ipAllowList"] for name in ("a.test", "a.test:proxied"))
@@ -87,7 +87,7 @@ def test_only_behind_a_trusted_proxy_the_allowed_addresses_are_read_from_a_heade
     assert (direct, proxied) == (allowed, allowed | {"ipStrategy": {"excludedIPs": ["192.0.2.1/32"]}})
 
 
-def test_a_wildcard_serves_no_path_of_a_name_that_has_a_guarded_route():
+def test_a_wildcard_serves_no_path_of_a_host_that_has_a_protected_route():
     alone = routers_of(a_table("*.a.test:80"))["*.a.test"]["rule"]
 
     rule = routers_of(a_table("*.a.test:80", "admin.a.test/x:80,basic-auth=users"))["*.a.test"]["rule"]

@@ -28,7 +28,7 @@ def shown(port, host):
 
 
 @pytest.mark.integration
-async def test_an_expired_certificate_hides_no_valid_one(tmp_path):
+async def test_an_expired_certificate_does_not_shadow_a_valid_one(tmp_path):
     try:
         program = traefik.program()
     except EngineMissing as error:

@@ -52,7 +52,7 @@ async def test_metrics_are_the_body_of_the_response_unless_it_is_too_large(route
         assert await asked.metrics() is None
 
 
-async def test_metrics_of_a_hung_router_time_out_as_none(router, monkeypatch):
+async def test_reading_metrics_from_a_hung_router_times_out_and_returns_none(router, monkeypatch):
     monkeypatch.setattr(instance, "_PROBE_SECONDS", 0.01)
 
     async with router(is_hung=True) as asked:

@@ -221,7 +221,7 @@ def opened_pages(router, site, target):
 @pytest.mark.parametrize(
     "count", [200, pytest.param(10_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )
-def test_no_spelling_of_a_path_opens_a_guarded_page(router, count):
+def test_no_path_encoding_bypasses_a_protected_page(router, count):
     chance, paths = random.Random(count), {}
     while len(paths) < count:
         site = chance.choice(list(SITES))
@@ -237,7 +237,7 @@ def test_no_spelling_of_a_path_opens_a_guarded_page(router, count):
 @pytest.mark.parametrize(
     "target", ["http://{}/admin", "x:http://{}/admin", "x:admin", "x:%2Fadmin?a", "http:http://{}//admin"]
 )
-def test_no_form_of_a_request_opens_a_guarded_page(router, target):
+def test_no_request_form_bypasses_a_protected_page(router, target):
     for server in ("nginx", "python"):
         host = f"open.{server}.test"
         request = (host, target.format(host), {"X-Forwarded-Proto": "https"})
@@ -246,7 +246,7 @@ def test_no_form_of_a_request_opens_a_guarded_page(router, target):
         assert router.get_plain(80, PROXY, *request).status != 200
 
 
-def test_pages_beside_guarded_ones_are_served(router):
+def test_pages_next_to_protected_ones_are_served(router):
     paths = ["/", "/administrator", "/admin%20guide", "/admin/public/a%2Fb", "/x/admin", "/.x/...", "/@me"]
 
     assert [router.get("open.nginx.test", path).status for path in paths] == [200] * len(paths)
@@ -287,7 +287,7 @@ def test_only_a_trusted_proxy_is_served_without_tls(router):
     assert [status("127.0.0.1", path) for path in paths] == [301] * 4
 
 
-def test_a_page_at_a_stripped_path_gets_its_final_slash(router):
+def test_a_stripped_path_prefix_gets_a_trailing_slash(router):
     response = router.get("shop.test", "/app?a=%2F&b=$1")
 
     assert (response.status, response.headers["Location"]) == (302, "/app/?a=%2F&b=$1")

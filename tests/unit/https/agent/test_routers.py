@@ -119,7 +119,7 @@ def test_a_router_starts_with_its_routes_and_follows_routes_and_certificates(tra
     run_virtually(story)
 
 
-def test_a_certificate_yields_to_a_valid_one_when_it_expires_without_any_assignment(traefik):
+def test_an_expiring_certificate_is_replaced_by_a_valid_one_without_a_new_assignment(traefik):
     async def story():
         now = Mock(return_value=NOW)
         node = Routers(now=now)
@@ -149,7 +149,7 @@ def test_a_table_that_changes_no_route_is_not_written_again(traefik):
     assert not traefik.file.exists()
 
 
-def test_a_change_is_not_confirmed_until_the_router_has_it_and_a_lost_file_is_written_again(traefik):
+def test_a_change_is_confirmed_only_once_the_router_loaded_it_and_a_lost_file_is_rewritten(traefik):
     async def story():
         node = told()
         async with node.running(a_router(), traefik):
@@ -210,7 +210,7 @@ def test_an_image_that_loads_no_configuration_fails_after_the_start_timeout(trae
 
 
 @pytest.mark.parametrize("namespace", [None, Path("namespace")])
-async def test_a_router_that_ends_at_its_start_fails_for_its_own_reason(traefik, namespace):
+async def test_a_router_that_exits_at_startup_reports_its_own_error(traefik, namespace):
     traefik.namespace, traefik.reads_file = namespace, False
     traefik.wait = AsyncMock(side_effect=TaskFailed("task: non-zero exit (1)"))
 

@@ -19,7 +19,7 @@ from tests.unit.network.endpoints import make_table
 from tests.unit.network.reachability import HERE, a_table
 
 
-def test_a_route_has_the_requests_of_all_its_routers_and_websockets_have_no_response_time():
+def test_route_metrics_sum_all_routers_and_exclude_websockets_from_response_times():
     text = metrics(10**6).replace("1000000", "1e+06") + metrics(2, code=502, router="shop.test:http@file")
     text += metrics(1, protocol="websocket") + metrics(7, router="http:redirect@file")
 
@@ -29,7 +29,7 @@ def test_a_route_has_the_requests_of_all_its_routers_and_websockets_have_no_resp
     assert (traffic.response_seconds.count, traffic.response_seconds.sum) == (1_000_002, 2_000_004)
 
 
-def test_a_wildcard_route_has_its_requests():
+def test_requests_to_a_wildcard_route_are_counted():
     table = a_table(ingress=True)
     # As the leader sends it, for nodes that know no wildcards.
     table.services[0].routes[0].host = "_.shop.test"
@@ -49,7 +49,7 @@ def test_the_meter_reports_deltas_across_missed_scrapes_and_counter_resets():
 
 
 @pytest.mark.parametrize("other_id", ["0", "z"])
-def test_of_two_services_with_a_route_the_one_with_tasks_serves(other_id):
+def test_of_two_services_with_the_same_route_the_one_with_tasks_serves_it(other_id):
     (service,) = a_table(ingress=True).services
     other = deepcopy(service)
     other.service_id = other_id
@@ -89,7 +89,7 @@ async def test_unknown_webhook_tokens_are_rate_limited_without_blocking_a_known_
     assert (len(sent), sent[-1]) == (UNKNOWN_PER_SECOND_MAX + 1, b"right")
 
 
-async def test_the_caller_of_a_hook_learns_no_address_of_the_swarm():
+async def test_a_webhook_response_reveals_no_swarm_address():
     async def send(_):
         raise NotLeader("10.0.0.1:2377")
 
@@ -97,7 +97,7 @@ async def test_the_caller_of_a_hook_learns_no_address_of_the_swarm():
         await HookRelay(send).call(b"right", True)
 
 
-async def test_the_caller_of_a_hook_learns_that_it_calls_too_often():
+async def test_a_rate_limited_webhook_caller_is_notified():
     async def send(_):
         raise ResourceExhausted("too many calls")
 

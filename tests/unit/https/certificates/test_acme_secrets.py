@@ -20,5 +20,5 @@ def test_a_comment_after_a_value_is_refused_with_its_line(value):
 
 
 @pytest.mark.parametrize(("written", "value"), [("a#b", "a#b"), ("#a", "#a"), ('"a #b"', "a #b")])
-def test_a_value_may_have_a_number_sign(written, value):
+def test_a_value_may_contain_a_hash_sign(written, value):
     assert read(f"AUTH_TOKEN={written}") == {"auth_token": value}

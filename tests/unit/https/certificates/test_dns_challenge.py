@@ -123,7 +123,7 @@ async def test_with_wrong_credentials_names_use_http_and_corrected_credentials_a
 
 @pytest.mark.integration
 @virtually
-async def test_leader_may_die_at_any_moment_and_no_record_or_order_is_left_over(leader, authority):
+async def test_a_leader_crash_at_any_moment_leaves_no_dns_record_or_order_behind(leader, authority):
     await use_dns(leader)
     # Before and after the wait for distant servers.
     for step, waited in enumerate([0] * 20 + [97] * 20):
@@ -138,7 +138,7 @@ async def test_leader_may_die_at_any_moment_and_no_record_or_order_is_left_over(
 
 
 @virtually
-async def test_slow_record_is_explained_and_awaited_with_the_same_order(leader, authority):
+async def test_a_slow_dns_record_is_reported_and_awaited_within_the_same_order(leader, authority):
     authority.dns.propagation_seconds = 900
     await use_dns(leader)
     await leader.route(WILDCARD)
@@ -193,7 +193,9 @@ async def test_lagging_name_servers_cause_no_second_order(leader, authority):
 
 
 @virtually
-async def test_after_a_rejection_a_name_tries_http_and_others_wait_longer(leader, authority):
+async def test_after_a_dns_challenge_is_rejected_a_name_tries_http_and_other_names_wait_longer(
+    leader, authority
+):
     authority.dns.lag_seconds = 300
     authority.checks[BLOG] = NameCheck("port 80 does not answer")
     authority.unverifiable.add(BASE)

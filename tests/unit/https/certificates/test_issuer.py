@@ -71,7 +71,7 @@ async def test_failed_challenges_stay_within_five_an_hour_however_often_the_lead
 
 
 @virtually
-async def test_backoff_after_a_blind_attempt_ends_when_the_name_is_seen_to_work(leader, authority):
+async def test_the_backoff_after_an_unverified_attempt_ends_once_the_name_check_passes(leader, authority):
     authority.unverifiable.add(SHOP)
     authority.checks[SHOP] = BEHIND_NAT
     await leader.route(SHOP)
@@ -106,7 +106,7 @@ async def test_authority_that_is_down_is_retried_with_backoff_while_the_old_cert
 
 
 @virtually
-async def test_rate_limit_of_one_name_outlasts_leaders_settings_and_its_route(leader, authority):
+async def test_a_per_name_rate_limit_survives_changes_of_leader_settings_and_route(leader, authority):
     authority.limits[SHOP] = RateLimited("too many", seconds=2 * DAY, affects_all_names=False)
     await leader.route(SHOP)
     await leader.until(lambda: leader.state(SHOP).word == "failed")
@@ -215,7 +215,9 @@ async def test_uploaded_wildcard_prevents_orders_for_covered_names_until_it_is_r
 
 
 @virtually
-async def test_root_signs_names_that_are_not_public_and_again_after_its_rotation(leader, authority):
+async def test_the_swarm_root_signs_non_public_names_and_signs_them_again_after_its_rotation(
+    leader, authority
+):
     names = ("shop.test", "wiki.internal", "app.localhost", "localhost", "intranet")
     await leader.route(*names, "swarm-manager")
     for name in names:

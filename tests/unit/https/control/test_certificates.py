@@ -39,7 +39,7 @@ async def listed(fixture):
     return (await fixture.control.list_certificates(pb.ListCertificatesRequest())).certificates
 
 
-async def test_an_own_certificate_takes_the_place_of_the_automatic_one_and_is_listed_without_its_key():
+async def test_an_uploaded_certificate_replaces_the_automatic_one_and_is_listed_without_its_key():
     fixture = fixture_with(a_certificate(spec=ORDERED, failure={"message": "no"}, renew_at={"seconds": 1}))
 
     await add(fixture, SHOP)
@@ -69,7 +69,7 @@ async def test_a_replacement_has_to_cover_all_routes_of_the_certificate():
         await add(fixture, SHOP)
 
 
-async def test_only_added_certificates_count_for_the_limit_and_they_can_still_be_replaced(monkeypatch):
+async def test_only_uploaded_certificates_count_towards_the_limit_and_can_still_be_replaced(monkeypatch):
     monkeypatch.setattr(route_certificates, "ADDED_MAX", 1)
     fixture = fixture_with(a_certificate(spec=ORDERED))
     await add(fixture, WWW)
@@ -88,7 +88,7 @@ def failed(retry_seconds, *, rate_limited=True):
 
 
 @pytest.mark.parametrize("certificate", [failed(0), failed(60, rate_limited=False)])
-async def test_a_renewal_is_due_at_once_also_after_a_failure(certificate):
+async def test_a_requested_renewal_is_due_immediately_even_after_a_failure(certificate):
     fixture = fixture_with(certificate)
 
     await renew(fixture)
@@ -116,7 +116,7 @@ async def test_a_name_s_own_order_can_be_retried_while_a_wildcard_still_serves_i
         (failed(60), {}, "too many orders; the next attempt is at 2026-01-02 03:05 UTC"),
     ],
 )
-async def test_a_renewal_that_would_not_happen_is_refused(certificate, swarm, reason):
+async def test_a_renewal_request_that_would_have_no_effect_is_refused(certificate, swarm, reason):
     with pytest.raises(FailedPrecondition, match=reason):
         await renew(fixture_with(certificate, **swarm))
 

@@ -22,7 +22,7 @@ def a_certificate(name):
 
 
 @pytest.mark.parametrize("changes", ["fingerprint", "chain_pem"])
-async def test_keys_of_routed_names_go_to_nodes_with_a_router_for_as_long_as_they_have_one(changes):
+async def test_tls_keys_are_sent_only_to_nodes_that_currently_run_a_router(changes):
     edge, other = a_node(), a_node()
     router = pb.Service(id="router", spec=router_spec(pb.RouterConfig()))
     task = a_task(router, 0, node_id=edge.id, endpoint=pb.Endpoint(spec=router.spec.endpoint_spec))
@@ -121,7 +121,7 @@ async def test_a_router_gets_the_newest_passwords_once_its_node_supports_route_o
         await agent.close()
 
 
-async def test_older_nodes_get_no_wildcard_and_still_open_its_port():
+async def test_older_nodes_get_no_wildcard_route_but_still_open_its_port():
     node, ingress, service = a_node(), an_overlay(ingress=True), a_routed_service("*.a.test:81")
     task = a_task(
         service,

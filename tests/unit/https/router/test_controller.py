@@ -72,7 +72,7 @@ def test_the_router_stays_and_starts_on_nodes_that_take_no_other_tasks(availabil
         assert len(before) == 2
 
 
-def test_tasks_are_replaced_for_a_new_port_but_not_for_a_new_name():
+def test_tasks_are_replaced_for_a_new_route_port_but_not_for_a_new_route_host():
     with Cluster(a_host("one"), a_service(endpoint_spec=routes("a.test:80"))) as cluster:
         cluster.run(10)
         (first,) = cluster.running()

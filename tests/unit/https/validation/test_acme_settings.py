@@ -87,7 +87,7 @@ def test_an_already_configured_provider_is_accepted_although_it_needs_packages()
 
 
 @pytest.mark.parametrize(("name", "data"), [("dns", OPTIONS), ("eab", KEY)])
-def test_a_secret_in_use_can_be_renewed_but_neither_spoiled_nor_removed(name, data):
+def test_a_secret_in_use_can_be_updated_but_not_made_invalid_or_removed(name, data):
     view = view_with(**DNS, **BINDING)
     check_acme_secret_change(view, name, data)
     check_acme_secret_change(view, "junk", None)

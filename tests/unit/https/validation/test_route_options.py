@@ -34,7 +34,7 @@ def test_a_missing_login_service_is_refused_unless_the_route_had_it_before():
         check_options(make_store().view, service.spec)
 
 
-def test_only_a_redirect_loop_is_refused():
+def test_a_redirect_is_refused_only_if_it_loops():
     view = make_store(routed("old", "old.test", "/shop", redirect_to="https://shop.test")).view
     for target in ("https://old.test/blog", "https://shop.test:8443"):
         check_options(view, routed(redirect_to=target).spec)
@@ -105,7 +105,7 @@ def test_routes_and_ports_that_bypass_access_rules_cause_warnings():
         ({}, [], True),
     ],
 )
-async def test_a_preview_leaves_only_the_password_file_that_its_stack_will_store_unchecked(
+async def test_a_dry_run_skips_checking_only_the_password_file_that_its_stack_will_create(
     labels, secrets, is_refused
 ):
     fixture, spec = (

@@ -31,7 +31,7 @@ def login_of_router(swarm):
     return task.spec.container_spec.pull_auth
 
 
-def test_the_routers_login_reaches_its_tasks_but_no_user_and_no_other_registry(swarm):
+def test_the_routers_registry_login_goes_to_its_tasks_but_to_no_user_or_other_registry(swarm):
     response = set_router(swarm, b"hunter2", image="one.example/traefik:3")
     shown = swarm.ask("get_service", reference=ROUTER_NAME).service
     assert b"hunter2" not in response.SerializeToString() + shown.SerializeToString()
@@ -51,6 +51,6 @@ def test_an_image_that_cannot_be_pulled_is_reported_with_the_routes(swarm):
     assert "--with-registry-auth" in str(swarm.ask("list_routes").warnings)
 
 
-def test_keep_paths_is_refused_while_a_node_runs_an_older_release(swarm):
+def test_the_keep_paths_setting_is_refused_while_a_node_runs_an_older_release(swarm):
     with pytest.raises(FailedPrecondition, match="needs a newer Swarmlet on one"):
         set_router(swarm, keep_paths=True)

@@ -46,7 +46,7 @@ def write_wheel(folder, name, files, needs=""):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("has_all", [True, False], ids=["all copied", "the rest by pip"])
-def test_a_release_starts_is_compiled_and_has_pip(step, tmp_path, has_all):
+def test_an_installed_release_starts_and_is_byte_compiled_and_has_pip(step, tmp_path, has_all):
     release, name = tmp_path / "releases/1", "swarmlet-1-py3-none-any.whl"
     assert " py3-none-any" in step("prepare", "1").stdout
     write_wheel(release / "wheels", "copied", {"copied.py": ""})

@@ -57,7 +57,7 @@ def test_the_release_is_installed_again_for_the_newer_python(host):
     assert repair(host) == ("", "new")
 
 
-def test_a_failure_leaves_the_release_working_and_does_not_delay_the_next_start(host):
+def test_a_failed_repair_leaves_the_release_working_and_does_not_delay_the_next_start(host):
     (host / "opt/current/source/requirements.txt").write_text("swarmlet==2\n")
 
     said, running = repair(host)

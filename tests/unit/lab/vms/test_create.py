@@ -95,7 +95,7 @@ def test_the_demo_begins_only_if_its_port_is_free(lab_directory, monkeypatch):
 
 
 @pytest.mark.integration
-def test_a_qemu_that_ends_is_quoted(up, monkeypatch):
+def test_the_output_of_a_qemu_that_exits_is_shown_in_the_error(up, monkeypatch):
     monkeypatch.setattr(machine.Machine, "write_seed", lambda _: None)
 
     up(FailedPrecondition, r"(?s)the QEMU of manager1 has ended.*Could not read directory")
@@ -191,7 +191,7 @@ def lab_up(directory, image):
 
 
 @pytest.mark.integration
-def test_a_terminal_is_asked_before_emulation(lab_directory, empty_image):
+def test_a_terminal_user_must_confirm_emulation(lab_directory, empty_image):
     keyboard, terminal = pty.openpty()
     os.write(keyboard, b"\n")
 

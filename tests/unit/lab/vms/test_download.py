@@ -60,7 +60,7 @@ def test_an_image_is_fetched_once_with_its_progress_shown(server, tmp_path, caps
     assert "1.0/1.0 MB" in capsys.readouterr().err
 
 
-def test_a_list_of_sha256_digests_as_ubuntu_has_it_is_used_too(server, tmp_path):
+def test_an_ubuntu_style_sha256_checksum_list_is_accepted(server, tmp_path):
     del server.files["/latest/SHA512SUMS"]
     server.files["/latest/SHA256SUMS"] = f"{hashlib.sha256(IMAGE).hexdigest()} *{NAME}\n".encode()
 
@@ -89,7 +89,7 @@ def test_a_broken_download_leaves_nothing_and_can_be_repeated(server, tmp_path, 
     assert download.fetch(server.url, tmp_path).read_bytes() == IMAGE
 
 
-def test_a_transfer_that_breaks_is_continued(server, tmp_path):
+def test_an_interrupted_download_is_resumed(server, tmp_path):
     server.bytes_max, server.resumes = 600_000, True
 
     assert download.fetch(server.url, tmp_path).read_bytes() == IMAGE
@@ -126,7 +126,7 @@ def test_ctrl_c_leaves_no_part_of_an_image(server, tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_is_used_where_it_is(tmp_path):
+def test_a_local_image_file_is_used_in_place(tmp_path):
     (tmp_path / NAME).write_bytes(IMAGE)
 
     assert download.fetch(str(tmp_path / NAME), tmp_path / "cache") == tmp_path / NAME

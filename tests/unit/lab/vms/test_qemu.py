@@ -64,7 +64,7 @@ def values(command, option):
         ("darwin", "arm64", False, HOMEBREW_FIRMWARE, "aarch64 virt tcg,tb-size=256 cortex-a72 arm64"),
     ],
 )
-def test_each_host_gets_its_program_accelerator_firmware_and_image(
+def test_each_host_platform_gets_its_qemu_binary_accelerator_firmware_and_image(
     host, tmp_path, system, machine, accelerates, firmware, expected
 ):
     host(system, machine, accelerates=accelerates, firmware=firmware)
@@ -83,7 +83,7 @@ def test_each_host_gets_its_program_accelerator_firmware_and_image(
     assert ("no hypervisor" in found.why_emulated) == found.is_emulated == (not accelerates)
 
 
-def test_a_machine_listens_only_on_loopback_and_asks_no_cloud_for_its_settings(host):
+def test_a_machine_listens_only_on_loopback_and_queries_no_cloud_metadata(host):
     host("linux", "x86_64")
 
     command = qemu.find().machine_command(GUEST)
@@ -97,7 +97,7 @@ def test_a_machine_listens_only_on_loopback_and_asks_no_cloud_for_its_settings(h
     assert values(command, "-smbios") == ["type=1,serial=ds=nocloud"]
 
 
-def test_without_kvm_it_emulates_and_says_what_to_do(host, tmp_path, monkeypatch):
+def test_without_kvm_qemu_emulates_and_a_remedy_is_shown(host, tmp_path, monkeypatch):
     host("linux", "x86_64")
     with monkeypatch.context() as denied:
         denied.setattr(qemu.os, "access", lambda path, _: path != tmp_path / "kvm")
@@ -123,7 +123,7 @@ def test_without_kvm_it_emulates_and_says_what_to_do(host, tmp_path, monkeypatch
         ("linux", "riscv64", {}, "this is linux on riscv64"),
     ],
 )
-def test_a_host_that_lacks_something_is_told_what(host, system, machine, lacks, message):
+def test_missing_host_requirements_are_reported(host, system, machine, lacks, message):
     host(system, machine, **lacks)
 
     with pytest.raises(FailedPrecondition, match=message):

@@ -80,7 +80,7 @@ def test_a_machine_that_sent_frames_while_alone_reaches_those_that_boot_later(pl
 
 
 @pytest.mark.integration
-def test_a_cut_machine_neither_sends_nor_receives_even_after_a_boot(plan):
+def test_a_partitioned_machine_neither_sends_nor_receives_even_after_a_boot(plan):
     hub = switch.Switch(plan)
     one, two, three = (Wire(hub.plug(node)) for node in plan.nodes)
     two.hears_from(one), three.hears_from(one)
@@ -175,7 +175,7 @@ async def test_a_taken_port_is_reported_and_served_once_it_is_free(backends):
         ("http://localhost.example", "http://localhost.example"),
     ],
 )
-def test_a_machine_gets_the_hosts_proxy_but_not_for_other_machines(monkeypatch, of_host, of_machine):
+def test_a_machine_uses_the_hosts_proxy_except_for_other_machines(monkeypatch, of_host, of_machine):
     plan = layout.plan(Path("/lab"), managers=2, workers=0, runtime="docker", network=switch.NETWORK)
     monkeypatch.setattr(seed.urllib.request, "getproxies", lambda: {"https": of_host, "no": ".corp"})
 
@@ -189,7 +189,7 @@ def a_service(name, *configs):
     return pb.Service(id=name, spec=pb.ServiceSpec(name=name), endpoint=pb.Endpoint(ports=configs))
 
 
-def test_published_ports_are_listed_with_their_place_on_the_host():
+def test_published_ports_are_listed_with_their_host_address():
     def config(number, mode=pb.PUBLISH_MODE_INGRESS, protocol=pb.PORT_PROTOCOL_TCP):
         return pb.PortConfig(published_port=number, publish_mode=mode, protocol=protocol)
 

@@ -90,7 +90,7 @@ def discovered(folder, keys, server, files=None, directory="", volume="{}"):
     return found
 
 
-def test_a_copy_has_long_names_and_hard_links_whichever_name_comes_first():
+def test_a_copy_keeps_long_names_and_hard_links_whichever_name_comes_first():
     long = "x" * 200
     archive, sent = repacked({"./": "", long: "one", "b": f"={long}"})
     other_order, _ = repacked({"./": "", "b": "one", long: "=b"})
@@ -143,7 +143,7 @@ def test_an_imported_folder_keeps_files_changed_on_the_server_and_updates_the_re
     assert folder.report("site").is_written and not folder.report("site").conflicts
 
 
-def test_a_repository_among_the_data_is_imported_without_the_project_s_own(tmp_path):
+def test_git_repositories_in_the_data_are_imported_but_not_the_projects_own(tmp_path):
     commit(tmp_path, {"site/theme/style": "1"})
     server = Server([a_container("web", ("/opt/shop/site", "/site"))])
     (item,) = discovered(tmp_path, 'volumes: ["./site:/site"]', server).items
@@ -189,7 +189,7 @@ def moved(tmp_path, monkeypatch):
     return project, old, deploy
 
 
-def test_an_imported_folder_is_what_git_pull_makes_of_it_on_the_old_server(moved):
+def test_an_imported_folder_equals_the_result_of_git_pull_on_the_old_server(moved):
     _, old, deploy = moved
 
     files, contents = deploy()
@@ -218,7 +218,7 @@ def test_a_submodule_s_commits_count_like_the_project_s(moved):
     assert (files["theme/style"], "theme/dropped" in files) == ("2", False)
 
 
-def test_a_dropped_file_is_brought_if_only_the_old_server_has_that_content(moved):
+def test_a_file_deleted_in_git_is_imported_if_only_the_old_server_has_its_content(moved):
     _, old, deploy = moved
     write(old, {"site/edited": "by a task", "site/hotfix": "committed there"})
     git(old, "add", "site/hotfix")
@@ -239,7 +239,7 @@ def test_a_file_that_both_a_commit_and_the_old_server_have_changed_stays_a_confl
     assert folder_files.Folder(tmp_path / "volume/_data").report("site").conflicts == ["fixed"]
 
 
-def test_the_old_servers_git_is_also_asked_about_a_single_file(moved):
+def test_the_old_servers_git_is_also_queried_for_a_single_file_mount(moved):
     project, old, _ = moved
     server = Server([a_container("web", ("/opt/shop/site/fixed", "/fixed"))], checkout=old)
     server.first_entries = lambda _: Server().first_entries("a.file")
@@ -249,7 +249,7 @@ def test_the_old_servers_git_is_also_asked_about_a_single_file(moved):
     assert PurePosixPath("fixed") in item.files.old_index
 
 
-def test_without_git_on_the_old_server_all_that_it_lacks_is_named(moved):
+def test_without_git_on_the_old_server_all_files_that_it_lacks_are_reported(moved):
     _, old, deploy = moved
     shutil.rmtree(old / ".git")
 
@@ -259,7 +259,7 @@ def test_without_git_on_the_old_server_all_that_it_lacks_is_named(moved):
     assert "setup" in files and "old" not in files
 
 
-def test_a_subfolder_with_a_volume_is_copied_once_but_for_its_hard_links(tmp_path):
+def test_a_subfolder_with_a_volume_is_copied_once_except_for_its_hard_links(tmp_path):
     server = Server([a_container("web", ("/opt/shop/data", "/data"), ("/opt/shop/data/in", "/in"))])
     items = discovered(tmp_path, 'volumes: ["./data:/data", "./data/in:/in:ro"]', server).items
     old = engine_archive({"./": "", "in/": "", "in/film": "film", "out": "=in/film"})
@@ -274,7 +274,7 @@ def test_a_subfolder_with_a_volume_is_copied_once_but_for_its_hard_links(tmp_pat
     assert (list(contents.digests), contents.size_bytes) == ([".", "out"], 4)
 
 
-def test_a_volume_that_is_a_bind_mount_is_brought_as_its_path(tmp_path):
+def test_a_volume_that_is_a_bind_mount_is_imported_from_its_path(tmp_path):
     options = {"type": "none", "o": "bind", "device": "/srv/db"}
     container = a_container("web", ("shop_data", "/data"))
     server = Server([container], ["shop_data"], options={**options, "device": "/mnt/old"})
@@ -293,7 +293,7 @@ def test_a_volume_that_is_a_bind_mount_is_brought_as_its_path(tmp_path):
     assert (placed.hostname, placed.has_data) == ("c", True)
 
 
-def test_the_old_container_says_where_the_data_really_was(tmp_path):
+def test_the_data_location_is_read_from_the_old_container(tmp_path):
     mounts = ("/mnt/big", "/data"), ("/opt/shop/www", "/www"), (ANONYMOUS, "/sessions"), ("gone", "/gone")
     server = Server([a_container("web", *mounts)], ["shop_data"])
 
@@ -375,7 +375,7 @@ def items(*names):
     return [Item(name, name, [a_service("shop_web").spec]) for name in names]
 
 
-def test_data_stays_on_an_old_server_that_is_a_node_unless_the_user_or_a_claim_says_otherwise():
+def test_data_stays_on_an_old_server_that_is_a_node_unless_a_flag_or_claim_overrides_it():
     swarm = a_swarm(old="b")
 
     (stays,) = swarm.place(items("data"), None)
@@ -397,7 +397,7 @@ def test_data_leaves_an_old_server_that_is_too_small_for_its_service():
         swarm.place([item], swarm.nodes[0])
 
 
-def test_a_node_that_the_services_cannot_follow_is_refused():
+def test_a_target_node_that_cannot_run_the_services_is_refused():
     swarm = a_swarm(claimed("data", "c", "shop_web"))
 
     with pytest.raises(CliError, match="have their data on c"):

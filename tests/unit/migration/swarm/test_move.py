@@ -24,7 +24,7 @@ __all__ = ["docker"]
 
 @pytest.mark.integration
 @pytest.mark.parametrize("changes", range(1, 10))
-def test_all_hosts_move_wherever_the_commands_are_interrupted(servers, docker, changes):
+def test_all_hosts_migrate_regardless_of_where_the_commands_are_interrupted(servers, docker, changes):
     for line in (IMPORT, MOVE + "1", MOVE + "2", MOVE + "3"):
         servers.changes_left = changes
         with suppress(Interrupted):
@@ -59,7 +59,7 @@ def single(servers, docker, monkeypatch):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("changes", range(1, 13))
-def test_a_swarm_of_one_host_is_imported_by_init_wherever_that_is_interrupted(
+def test_init_imports_a_single_host_swarm_regardless_of_where_it_is_interrupted(
     servers, docker, single, changes
 ):
     servers.changes_left = changes
@@ -75,14 +75,16 @@ def test_a_swarm_of_one_host_is_imported_by_init_wherever_that_is_interrupted(
     assert servers.cluster.view.secrets.by_name("key").spec.data == b"s3cret"
 
 
-def test_the_only_host_stays_if_a_secret_cannot_be_read(servers, docker, single):
+def test_the_only_host_is_not_migrated_if_a_secret_cannot_be_read(servers, docker, single):
     docker.swarm.secrets[0]["Spec"]["Templating"] = {"Name": "golang"}
 
     assert "could not be imported afterwards" in servers.run(single).output and docker.members == {"host3"}
 
 
 @pytest.mark.parametrize(("option", "members"), [("encrypted", set()), ("encrypt", {"host3"})])
-def test_the_only_host_leaves_only_if_its_networks_can_be_created(servers, docker, single, option, members):
+def test_the_only_host_is_migrated_only_if_its_networks_can_be_created(
+    servers, docker, single, option, members
+):
     docker.swarm.networks.append(a_docker_network("back", **{option: "true"}))
 
     preview = servers.run("swarm import --dry-run ssh://root@10.0.0.3")
@@ -94,7 +96,7 @@ def test_the_only_host_leaves_only_if_its_networks_can_be_created(servers, docke
         assert ('network back: unknown option "encrypt"' in result.output) == bool(members)
 
 
-def test_the_first_host_stays_if_its_context_is_taken(servers, docker, single):
+def test_the_first_host_is_not_migrated_if_its_context_name_is_taken(servers, docker, single):
     succeed(servers, "context create taken root@10.0.0.9")
 
     assert "has other hosts" in servers.run(f"{single} --context taken").output
@@ -110,7 +112,7 @@ def test_a_dry_run_changes_nothing(servers, docker):
     assert not servers.cluster.versions() and not claims(servers)
 
 
-def test_a_port_that_the_swarm_chooses_is_none_that_another_service_names(servers, docker, monkeypatch):
+def test_an_assigned_port_never_collides_with_another_services_explicit_port(servers, docker, monkeypatch):
     db, _, web = docker.swarm.services
     db["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80}]}
     web["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80, "PublishedPort": 30000}]}
@@ -158,7 +160,7 @@ def test_dockers_last_manager_moves_last(servers, docker):
     assert "first move host1" in refusal(servers, docker, 3)
 
 
-def test_a_host_that_is_down_with_data_keeps_the_last_manager_until_it_is_removed(servers, docker):
+def test_a_down_host_with_data_blocks_migrating_the_last_manager_until_it_is_removed(servers, docker):
     docker.swarm.nodes.append(a_docker_node("host4", "worker", state="down"))
     docker.swarm.tasks.append(a_docker_task("files", "host4", 3))
     for line in (IMPORT, MOVE + "1", MOVE + "2"):
@@ -171,18 +173,18 @@ def test_a_host_that_is_down_with_data_keeps_the_last_manager_until_it_is_remove
     assert awaited_hosts(servers.cluster.service("files").spec) == {"host4"}
 
 
-def test_a_manager_stays_while_dockers_quorum_needs_it(servers, docker):
+def test_a_manager_is_not_migrated_while_dockers_quorum_needs_it(servers, docker):
     succeed(servers, IMPORT)
     docker.swarm.nodes.append(a_docker_node("host4", state="down"))
 
     assert 'run "docker node demote host4"' in refusal(servers, docker, 2)
 
 
-def test_a_host_stays_until_the_services_with_its_data_are_imported(servers, docker):
+def test_a_host_is_not_migrated_until_the_services_with_its_data_are_imported(servers, docker):
     assert "this swarm lacks service files" in refusal(servers, docker, 2)
 
 
-def test_the_last_host_stays_while_docker_has_something_new(servers, docker):
+def test_the_last_host_is_not_migrated_while_docker_has_unimported_objects(servers, docker):
     for line in (IMPORT, MOVE + "1", MOVE + "2"):
         succeed(servers, line)
     docker.swarm.secrets.append({"ID": "n", "Spec": {"Name": "new"}})
@@ -198,7 +200,7 @@ def test_a_worker_asks_for_a_manager_once_the_imported_one_has_moved(servers, do
     succeed(servers, f"{MOVE}1 --docker-manager root@10.0.0.2")
 
 
-def test_a_node_with_the_name_of_one_of_dockers_hosts_is_not_taken_for_it(servers, docker):
+def test_a_node_named_like_one_of_dockers_hosts_is_not_mistaken_for_that_host(servers, docker):
     servers.node(8, name="host1")
 
     assert "two hosts have the name host1" in servers.run(IMPORT).output

@@ -63,7 +63,7 @@ def test_a_stopped_service_whose_path_may_be_anywhere_is_refused():
     assert not plan.specs.services and "--constraint-add node.hostname==HOST db" in plan.problems[0].reason
 
 
-def test_the_task_that_runs_has_the_data_and_not_a_later_one_that_failed():
+def test_data_is_located_by_the_running_task_and_not_by_a_later_failed_one():
     running, failed = a_docker_task("db", "a"), a_docker_task("db", "b", second=9)
     running["Status"]["State"] = "running"
 
@@ -75,7 +75,7 @@ def test_a_node_that_was_never_in_dockers_swarm_does_not_get_a_service_with_data
 
 
 @pytest.mark.parametrize("state", ["paused", "updating", "rollback_started", "rollback_paused"])
-def test_an_update_that_has_not_ended_stops_the_import_and_every_move(servers, docker, state):
+def test_an_unfinished_update_blocks_the_import_and_every_host_move(servers, docker, state):
     succeed(servers, IMPORT)
     docker.swarm.services[2]["UpdateStatus"] = {"State": state}
 
@@ -95,7 +95,7 @@ def test_a_host_keeps_the_role_that_a_service_with_data_on_it_needs(servers, doc
 
 
 @pytest.mark.parametrize("has_run", [True, False])
-def test_a_deployment_to_docker_half_way_never_swaps_the_data(servers, docker, has_run):
+def test_a_deployment_to_docker_during_the_migration_never_swaps_the_data(servers, docker, has_run):
     servers.by_address["10.0.0.1"].volumes = ["data"]
     succeed(servers, IMPORT)
     succeed(servers, MOVE + "1")
@@ -123,7 +123,7 @@ def test_a_service_that_docker_has_moved_from_its_path_since_the_import_is_refus
     assert 'run "swarmlet service rm log", and import again' in refusal(servers, docker, 2)
 
 
-def test_the_dry_run_names_the_volumes_of_images_or_says_that_it_cannot(servers, docker):
+def test_the_dry_run_lists_image_volumes_or_reports_that_it_cannot(servers, docker):
     assert "lacks app:1: volumes that these images declare" in succeed(servers, DRY_RUN)
     docker.answers["host3", "/images/app:1/json"] = {"Config": {"Volumes": {"/var/lib/app/": {}}}}
 
@@ -133,7 +133,7 @@ def test_the_dry_run_names_the_volumes_of_images_or_says_that_it_cannot(servers,
     assert "Service web has data, and starts after the move of host1" in output
 
 
-def test_files_in_a_volume_without_a_name_stay_behind_only_if_that_is_allowed(servers, docker):
+def test_files_in_an_anonymous_volume_are_left_behind_only_if_that_is_allowed(servers, docker):
     labels = {"com.docker.swarm.service.name": "web"}
     container = {"Id": "c", "ImageID": "i", "Labels": labels, "NetworkSettings": {"Networks": {}}}
     docker.answers |= {
@@ -239,13 +239,13 @@ def test_a_service_keeps_waiting_when_docker_no_longer_shows_where_its_data_is(s
     assert awaited_hosts(servers.cluster.service("files").spec) == {"host3"}
 
 
-def test_a_refused_service_without_data_is_not_said_to_have_any():
+def test_a_refused_service_without_data_is_not_reported_as_having_data():
     service = a_docker_service("web") | {"UpdateStatus": {"State": "paused"}}
 
     assert plan_of(service, a_docker_task("web", "a")).hosts == {}
 
 
-def test_tasks_that_are_being_removed_do_not_tell_which_copy_is_current():
+def test_tasks_being_removed_do_not_determine_which_copy_is_current():
     tasks = [a_docker_task("db", host) | {"DesiredState": "remove"} for host in "ab"]
 
     assert (
@@ -275,7 +275,7 @@ def test_a_volume_is_held_until_docker_has_removed_its_tasks_containers(monkeypa
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("roles", "is_said"), [("manager worker worker", True), ("worker " * 3, False)])
-def test_the_last_move_says_if_the_swarm_has_two_managers(servers, docker, roles, is_said):
+def test_the_last_host_move_reports_if_the_swarm_has_two_managers(servers, docker, roles, is_said):
     succeed(servers, IMPORT)
 
     outputs = [succeed(servers, f"{MOVE}{n} --role {role}") for n, role in enumerate(roles.split(), 1)]
@@ -340,7 +340,7 @@ def test_the_dry_run_names_plain_containers_on_overlays_of_all_hosts(servers, do
     ("seconds", "state", "is_named"),
     [(45, "complete", True), (60, "complete", False), (5, "complete", False), (45, "running", False)],
 )
-def test_a_command_that_is_repeated_within_a_minute_is_named(seconds, state, is_named):
+def test_a_command_that_reruns_within_a_minute_is_reported(seconds, state, is_named):
     service, task = a_docker_service("tick"), a_docker_task("tick", "a")
     service["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "any", "Delay": seconds * 10**9}
     task["Status"]["State"] = state

@@ -82,7 +82,7 @@ def test_replicas_keep_their_own_volumes_and_start_together(source, placement, s
         (a_docker_service("db", {"Type": "volume", "Source": "share", "VolumeOptions": NFS}), "b", []),
     ],
 )
-def test_data_that_cannot_be_claimed_holds_its_service_and_keeps_it_on_its_hosts(service, hosts, expected):
+def test_a_service_with_unclaimable_data_is_held_and_constrained_to_its_hosts(service, hosts, expected):
     plan = plan_of(service, *hosts)
 
     assert (plan.claims, plan.needs_constraint, constraints(plan)) == ({}, {"db"}, expected)
@@ -102,19 +102,19 @@ def test_a_service_without_tasks_waits_for_all_hosts_and_then_looks_for_its_volu
 
 
 @pytest.mark.parametrize("source", ["data-{{.Task.Slot}}", "data-{{.Node.ID}}"])
-def test_a_service_that_would_look_for_its_volumes_under_other_names_is_refused(source):
+def test_a_service_whose_volume_names_would_change_is_refused(source):
     plan = plan_of(a_docker_service("db", source, replicas=2), "a", "b", slots=(1, 3))
 
     assert plan.specs.services == [] and source in plan.problems[0].reason
 
 
-def test_a_constraint_on_a_node_id_names_the_host():
+def test_a_node_id_constraint_is_converted_to_a_hostname_constraint():
     assert constraints(plan_of(a_docker_service("db", Constraints=["node.id != idb"]))) == [
         "node.hostname!=b"
     ]
 
 
-def test_a_job_does_not_run_again():
+def test_an_imported_job_does_not_run_again():
     job = a_docker_service("db")
     job["Spec"]["Mode"] = {"ReplicatedJob": {}}
 

@@ -27,7 +27,7 @@ print(*importers)
 
 
 @pytest.mark.integration
-def test_a_second_thread_does_not_use_the_library_while_it_is_half_imported():
+def test_a_second_thread_does_not_use_the_acme_library_while_it_is_half_imported():
     done = subprocess.run([sys.executable, "-c", TWO_THREADS], capture_output=True, text=True, check=False)
 
     assert (done.stdout, done.stderr) == ("MainThread\n", "")

@@ -28,7 +28,7 @@ def age_wildcard(transaction):
 
 
 @pytest.mark.parametrize("end", ["provider-removed", "token-revoked"])
-async def test_name_outlives_a_wildcard_that_cannot_be_renewed(monkeypatch, end):
+async def test_a_host_stays_served_when_its_wildcard_certificate_cannot_be_renewed(monkeypatch, end):
     port = free_port()
     monkeypatch.setattr(name_check, "HTTP_PORT", port)
     monkeypatch.setattr(dns_challenge, "SETTLE_SECONDS", (0, 0))

@@ -55,7 +55,9 @@ async def create(knot, credentials, provider="ddns", name=RECORD):
 
 
 @pytest.mark.integration
-async def test_bound_account_gets_a_wildcard_and_the_next_leader_removes_its_record(leader, pebble, knot):
+async def test_an_eab_account_gets_a_wildcard_and_the_next_leader_removes_its_dns_record(
+    leader, pebble, knot
+):
     answered, replaced = threading.Event(), threading.Event()
 
     def hold(path, forward):
@@ -104,7 +106,7 @@ async def test_failures_of_the_provider_are_explained_without_credentials(knot):
 
 
 @pytest.mark.integration
-async def test_provider_that_hangs_is_ended_and_costs_all_waiting_names_one_timeout(knot, monkeypatch):
+async def test_a_hung_dns_provider_is_killed_and_delays_all_waiting_names_by_one_timeout(knot, monkeypatch):
     monkeypatch.setattr(dns_provider, "TIMEOUT_SECONDS", 2)
     provider, requests, run = dns_provider.LexiconProvider(), [], dns_provider._run
     monkeypatch.setattr(dns_provider, "_run", lambda request: requests.append(request) or run(request))

@@ -65,7 +65,7 @@ async def failure_of(leader, name="shop.example.com"):
     return leader.certificate(name).failure
 
 
-async def test_name_is_ordered_once_it_reaches_the_swarm_and_its_certificate_verifies(leader, pebble):
+async def test_a_certificate_is_ordered_once_its_name_resolves_to_the_swarm_and_then_verifies(leader, pebble):
     name = "later.example.com"
     await leader.change_cluster(lambda cluster: setattr(cluster.spec.acme, "email", "ann@example.com"))
     await leader.route(name)
@@ -122,7 +122,7 @@ async def test_failed_challenge_is_explained_in_the_authority_s_words(leader, pe
 
 
 @pytest.mark.parametrize("form", ["seconds", "date"])
-async def test_rate_limit_is_kept_for_as_long_as_the_authority_says(leader, pebble, form):
+async def test_a_rate_limit_is_respected_for_as_long_as_the_ca_specifies(leader, pebble, form):
     until = datetime.now(UTC) + timedelta(days=2)
     header = ("Retry-After", "172800" if form == "seconds" else format_datetime(until, usegmt=True))
     limited = problem(429, "rateLimited", "too many certificates", header)
@@ -146,7 +146,7 @@ async def test_rate_limit_is_kept_for_as_long_as_the_authority_says(leader, pebb
         ("/my-order/", problem(500, "serverInternal", "database down"), "has failed: database down"),
     ],
 )
-async def test_authority_that_is_down_gets_one_order_when_it_is_back(leader, pebble, path, response, message):
+async def test_a_ca_that_was_down_gets_one_order_when_it_is_back(leader, pebble, path, response, message):
     pebble.intercept = lambda asked, forward: response if asked.startswith(path) else forward()
     await leader.route("shop.example.com")
 
@@ -176,7 +176,7 @@ async def test_failure_message_names_a_wrong_ca_certificate_or_directory_url(lea
     assert message in (await failure_of(leader)).message
 
 
-async def test_authority_can_ask_for_an_early_renewal(leader, pebble, monkeypatch):
+async def test_the_ca_can_request_an_early_renewal(leader, pebble, monkeypatch):
     windows = [{"start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z"}]
     later = {"start": "2090-01-01T00:00:00Z", "end": "2090-01-02T00:00:00Z"}
 
@@ -198,7 +198,9 @@ async def test_authority_can_ask_for_an_early_renewal(leader, pebble, monkeypatc
 
 
 @pytest.mark.parametrize(("node", "may_work"), [(SWARM, True), (NOBODY, False), ("127.0.0.4", True)])
-async def test_silent_public_address_may_be_the_swarm_s_nat(leader, pebble, monkeypatch, node, may_work):
+async def test_an_unresponsive_public_address_is_treated_as_possibly_the_swarms_nat(
+    leader, pebble, monkeypatch, node, may_work
+):
     monkeypatch.setattr(name_check, "_is_public", lambda address: address == "127.0.0.4")
     await leader.change_cluster(lambda cluster: setattr(cluster.acme_account, "thumbprint", "print"))
     pebble.point("nat.example.com", "127.0.0.4")
@@ -208,7 +210,7 @@ async def test_silent_public_address_may_be_the_swarm_s_nat(leader, pebble, monk
     assert check.problem and check.may_work == may_work
 
 
-async def test_without_a_resolver_names_are_looked_up_as_the_host_does(leader):
+async def test_without_a_configured_resolver_names_use_the_hosts_resolver(leader):
     await leader.change_cluster(lambda cluster: setattr(cluster.acme_account, "thumbprint", "print"))
 
     check = await name_check.check_name("localhost", "print", "", [])
