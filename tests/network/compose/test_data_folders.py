@@ -66,7 +66,7 @@ def test_nested_data_folders_are_shared_and_start_without_the_images_files(lab, 
     assert shop.inside("app", "cat /data/exports/1") == "1"
 
 
-def test_a_removed_project_with_an_unwritten_folder_does_not_block_another_project(lab, project, tmp_path):
+def test_an_unwritten_folder_of_a_removed_project_causes_no_warning_for_another(lab, project, tmp_path):
     load_image_with_logs(lab, tmp_path)
     text = QUICK + 'services: {proxy: {<<: *quick, image: "logs:1", volumes: ["./conf.d:/logs"]}}'
     first = project("first", {"compose.yaml": text})

@@ -120,7 +120,7 @@ def test_a_worker_that_starts_without_a_link_to_the_leader_is_ready_and_reconnec
 
 
 @pytest.mark.slow
-def test_a_follower_without_a_link_to_the_leader_stays_ready_and_reports_the_leader(swarm):
+def test_a_follower_without_a_link_to_the_leader_stays_ready_and_reports_the_broken_link(swarm):
     leader = swarm.leader()
     apart, other = sorted({"manager1", "manager2", "manager3"} - {leader})
     down = times_down(swarm, apart)

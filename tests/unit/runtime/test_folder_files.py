@@ -168,7 +168,7 @@ def test_stale_files_are_counted_and_named_when_a_directory_has_replaced_the_rec
     assert "a task's" in volume.files().values()
 
 
-def test_a_mounted_file_is_not_replaced_while_running_tasks_write_to_it(volume):
+def test_a_mounted_file_is_updated_in_place_unless_a_task_has_changed_it(volume):
     volume.lay({"config": "the first version"}, mounted_file="config")
     with (volume.data / "config").open("r+") as mounted:
         volume.lay({"config": "second"}, mounted_file="config")

@@ -42,9 +42,7 @@ def problems(operator):
 
 
 @pytest.mark.parametrize(("workers", "is_free"), [(2, False), (3, True)])
-def test_a_drain_suggests_a_volume_move_only_if_some_node_has_no_copy_of_the_volume(
-    tmp_path, workers, is_free
-):
+def test_a_drain_suggests_a_volume_move_only_if_a_target_node_is_free(tmp_path, workers, is_free):
     async def story(operator, host):
         said = (await operator.run(f"node update --availability drain {host}")).stderr
 

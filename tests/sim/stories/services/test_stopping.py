@@ -136,7 +136,7 @@ async def test_a_new_stop_signal_applies_to_old_tasks_only_if_the_image_is_uncha
 
 
 @story(swarm, stop_seconds=0.0)
-async def test_a_user_is_warned_that_stop_settings_apply_late_before_the_service_changes(operator):
+async def test_the_warning_about_a_new_stop_signal_comes_before_the_update(operator):
     await succeeds(operator, f"{CREATE} ok:1")
     images = {}
 

@@ -287,7 +287,7 @@ def test_only_a_trusted_proxy_is_served_without_tls(router):
     assert [status("127.0.0.1", path) for path in paths] == [301] * 4
 
 
-def test_a_stripped_path_prefix_gets_a_trailing_slash(router):
+def test_a_get_of_a_stripped_prefix_is_redirected_to_its_trailing_slash(router):
     response = router.get("shop.test", "/app?a=%2F&b=$1")
 
     assert (response.status, response.headers["Location"]) == (302, "/app/?a=%2F&b=$1")
