@@ -9,7 +9,7 @@ from swarmlet.store.tables import Tables
 
 
 def restore_needs(view: Tables, service: pb.Service) -> None:
-    """Gives a service that has just been rolled back the dependencies with which its release was deployed.
+    """Gives a service that has just been rolled back the dependencies that its release last had.
 
     They stay unless an undone revision has changed them: a deployment that changes nothing else makes no
     revision, so the history may lack the present ones.
@@ -21,5 +21,8 @@ def restore_needs(view: Tables, service: pb.Service) -> None:
     if (restored := next(matches, None)) is None:
         return
     earlier, undone = (dependencies_at(revisions, revision.number) for revision in (restored, revisions[-1]))
+    successor = next((revision for revision in revisions if revision.number > restored.number), None)
+    if successor is not None and successor.HasField("replaced"):
+        earlier = pb.Dependencies(needs=successor.replaced.needs)
     if earlier is not None and (undone is None or earlier.needs != undone.needs):
         service.dependencies.needs[:] = earlier.needs

@@ -88,6 +88,7 @@ class ServiceRevision(_message.Message):
     LAST_GOOD_NUMBER_FIELD_NUMBER: _builtins.int
     LAST_DEPLOYED_AT_FIELD_NUMBER: _builtins.int
     FOLLOWS_PROJECT_FIELD_NUMBER: _builtins.int
+    REPLACED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     number: _builtins.int
     """From 1, per service."""
@@ -122,6 +123,10 @@ class ServiceRevision(_message.Message):
     def last_deployed_at(self) -> _timestamp_pb2.Timestamp:
         """No deployment has made an earlier revision after this time. Absent in the revisions of older leaders."""
 
+    @_builtins.property
+    def replaced(self) -> Global___Deployment:
+        """The `needs` that the service had until this revision's deployment. They can change without a revision."""
+
     def __init__(
         self,
         *,
@@ -138,10 +143,11 @@ class ServiceRevision(_message.Message):
         last_good_number: _builtins.int = ...,
         last_deployed_at: _timestamp_pb2.Timestamp | None = ...,
         follows_project: _builtins.bool = ...,
+        replaced: Global___Deployment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "last_deployed_at", b"last_deployed_at", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "last_deployed_at", b"last_deployed_at", "replaced", b"replaced", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "follows_project", b"follows_project", "is_rollback", b"is_rollback", "last_deployed_at", b"last_deployed_at", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "follows_project", b"follows_project", "is_rollback", b"is_rollback", "last_deployed_at", b"last_deployed_at", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "replaced", b"replaced", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

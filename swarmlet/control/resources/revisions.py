@@ -100,6 +100,8 @@ def new_revisions(
         revision.last_good_number = number_before(earlier[-1])
     if isinstance(request, pb.CreateServiceRequest | pb.UpdateServiceRequest) and request.deployment.id:
         revision.deployment.CopyFrom(request.deployment)
+        if old is not None and old.HasField("dependencies") and request.deployment.key:
+            revision.replaced.CopyFrom(pb.Deployment(needs=old.dependencies.needs))
     update = request if isinstance(request, pb.UpdateServiceRequest) else pb.UpdateServiceRequest()
     status = service.update_status
     revision.is_rollback = update.rollback not in ("", "none") or (

@@ -108,3 +108,14 @@ async def test_undoing_a_manual_change_keeps_a_dependency_that_was_added_without
     await run(operator, "service rollback shop_web")
 
     assert stored(operator, "shop_web").dependencies.needs == ["db"]
+
+
+@story(on_workers, *ROLLBACKS)
+async def test_undoing_a_release_does_not_bring_back_a_dependency_that_was_removed_before(operator):
+    await up(operator, db=service("ok:1"), web=service("ok:1", depends_on=["db"]))
+    await up(operator, db=service("ok:1"), web=service("ok:1"))
+    await up(operator, db=service("ok:1"), web=service("ok:2"))
+
+    await run(operator, operator.case["command"])
+
+    assert stored(operator, "shop_web").dependencies.needs == []
