@@ -529,8 +529,11 @@ class Convergence:
         )
 
     def _check_given_up(self, status: ConvergenceStatus, now: float) -> None:
-        """Raises NotConverged once a task has failed that will not be replaced."""
+        """Raises NotConverged once a task has failed that will not be replaced, or not within the timeout."""
         given_up = [slot for slot in status.slots.values() if slot.phase is Phase.GIVEN_UP]
+        unsettled = [slot for slot in status.slots.values() if not slot.is_settled]
+        if len(status.slots) == status.total and all(map(self._is_retried_too_late, unsettled)):
+            given_up = unsettled
         is_at_work = is_job(status.service.spec.mode) and any(map(is_desired, self._tasks.values()))
         if not given_up or is_at_work or status.service.update_status.state in ROLLING:
             self._given_up_since = None
@@ -539,6 +542,12 @@ class Convergence:
             self._given_up_since = now
         if now - self._given_up_since >= SETTLING_SECONDS:
             raise NotConverged(format_failures(together((slot.name, slot.trouble) for slot in given_up)))
+
+    def _is_retried_too_late(self, slot: Slot) -> bool:
+        """Whether the slot has failed, and its restart delay outlasts the timeout."""
+        # This machine's clock may be behind the leader's.
+        now = max(self._wall_clock(), slot.task.created_at.seconds)
+        return bool(slot.trouble) and slot.task.start_after.seconds - now > self._timeout.seconds
 
     def _check_stopping(self, status: ConvergenceStatus, now: float) -> None:
         """Raises GaveUp if a task has not ended within its grace period and the timeout."""

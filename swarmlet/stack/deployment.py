@@ -258,7 +258,7 @@ class Deployment:
 
     async def _deploy(self, change: ServiceChange) -> None:
         """Creates the service or updates it if needed, and starts watching its progress."""
-        spec, service, is_changed = self._spec_of(change), change.current, change.is_changed
+        spec, service, is_changed = self._spec_of(change), change.current, change.starts_rollout
         if kept_routes := [move.route for move in self._moves_from(service, Handover.KEEPS)]:
             routes = in_order([*change.spec.endpoint_spec.routes, *kept_routes])
             del spec.endpoint_spec.routes[:]

@@ -336,3 +336,30 @@ async def test_the_update_delay_ends_while_a_tolerated_replica_keeps_crashing(op
     await swarm.run(f"{UPDATE} --image ok:2 web", status=1)
 
     assert swarm.state == pb.UPDATE_STATE_PAUSED
+
+
+@story(on_workers)
+async def test_a_deployment_that_resumes_an_update_waits_for_its_old_tasks(operator):
+    swarm = Swarm(operator)
+    deploy = {"update_config": {"order": "start-first"}}
+    await swarm.deploy("stack", web={"image": "lingering:1", "deploy": deploy, "stop_grace_period": "20s"})
+    web = {"image": "ok:2", "deploy": deploy}
+    swarm.broken = {"ok:2"}
+    await swarm.deploy("stack", status=1, web=web)
+    swarm.broken = set()
+
+    await swarm.deploy("stack", web=web)
+
+    assert [task for task in swarm.tasks if task.status.state == pb.TASK_STATE_RUNNING] == operator.running()
+    assert swarm.images == ["ok:2"]
+
+
+@story(on_workers, {"delay": "24h", "is_early": True}, {"delay": "70s", "is_early": False})
+async def test_a_command_waits_only_for_a_retry_that_is_due_within_its_timeout(operator):
+    swarm = Swarm(operator)
+    swarm.broken = {"once:1"}
+
+    output = await swarm.run(f"{CREATE} --restart-delay {operator.case['delay']} once:1", status=1)
+
+    assert "web.1: failed, tried again every" in output
+    assert (swarm.seconds < 10) is operator.case["is_early"]
