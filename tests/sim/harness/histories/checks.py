@@ -126,7 +126,14 @@ def containers_are_on_allowed_nodes(record: Record) -> Verdicts:
         can_move = _is_sound(service) and after.has_room(settings)
         new = [] if record.is_disturbed else record.started(service)
         judged = [container for container in service.running if can_move or container in new]
-        yield all(after.allows(container.node, settings) for container in judged), _describe(key, service)
+        # A paused node keeps its containers when its labels change, so only an added rule moves them.
+        old_rules = record.before.services.get(key, service).settings.constraints
+        added = replace(settings, constraints=tuple(rules.difference(old_rules)))
+        is_allowed = all(
+            after.allows(run.node, added if after.is_paused(run.node) and run not in new else settings)
+            for run in judged
+        )
+        yield is_allowed, _describe(key, service)
 
 
 @check
@@ -168,6 +175,7 @@ def _has_obstacle(record: Record, key: str) -> bool:
         is_replaced = all(aim.image != old.settings.image for aim in aims)
         has_gaps = old.settings.may_give_up and len(old.serving) < before.placeable(old.settings)
         is_broken = ((old.is_paused or has_gaps) and not is_replaced) or (has_gaps and record.is_rollback)
+        is_broken |= record.holds_broken_replicas(key, old) and not is_replaced and record.kind != "promote"
         if is_broken or _budget_may_wait(before, old):
             return True
     # A node that is lost during the act does not count, unless it may still run a migration.
@@ -206,6 +214,9 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     if old.settings.has("slot_in_hostname"):
         # Scaling down removes the highest slots, whichever of them serve.
         staying = [run for run in staying if all(run.slot <= settings.replicas for settings in versions)]
+    if old.is_paused and not is_good(record.good[key].image) and record.good[key].image != old.settings.image:
+        # Scaling down keeps the last good revision, even a bad release that has passed for one.
+        staying = staying[max(0, old.settings.replicas - new.settings.replicas) :]
     floor = min(len(staying), wanted - _planned_stops(record, key, old))
     floor -= sum(not container.was_stopped or container.node in after.lost for container in ended)
     yield fewest >= floor, f"{key} fell from {len(old.serving)} to {fewest} replicas, below {floor}"
@@ -245,8 +256,9 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     stops += misplaced * (stops_first or settings.has("no_restart"))
     is_interchangeable = settings.replicas > 1 and not settings.has("slot_in_hostname")
     moves_first = (overlaps or is_interchangeable) and not (settings.has("no_restart") or record.is_disturbed)
-    # The failing replica of a paused update takes up a node too.
-    is_full = old.is_paused and settings.has("one_per_node") and not record.after.has_room(settings)
+    # The failing replica of a paused update takes up a node too, and so does a bad canary.
+    has_bad_replica = old.is_paused or (old.state == "held" and not is_good(settings.image))
+    is_full = has_bad_replica and settings.has("one_per_node") and not record.after.has_room(settings)
     return stops + (0 if moves_first and not is_full else drained)
 
 

@@ -60,6 +60,7 @@ class HistoryOperator(Operator):
             now,
             now,
             good={key: past.good for key, past in self.past.services.items()},
+            settled={key: past.settled for key, past in self.past.services.items()},
             kept={key: past.kept for key, past in self.past.services.items()},
             needs={key: self.past.dependencies(key) for key in now.services},
         )

@@ -14,6 +14,8 @@ _KEPT_FIELDS = ("replicas", "label", "constraints", "has_port", "secret")
 class ServicePast:
     good: Settings
     """The newest settings that have been rolled out and have run, or else the first."""
+    settled: Settings
+    """The newest settings that have been rolled out, even to 0 replicas, or else the first."""
     previous: list[Settings] = field(default_factory=list)
     """Where `service rollback` may go. There are several where the manual leaves a choice."""
     revisions: dict[int, Settings] = field(default_factory=dict)
@@ -60,7 +62,9 @@ class Past:
             for deployment in self.deployments:
                 deployment.pop(key, None)
         for key, service in record.after.services.items():
-            past = self.services.setdefault(key, ServicePast(service.settings))
+            past = self.services.setdefault(key, ServicePast(service.settings, service.settings))
+            if service.is_settled:
+                past.settled = service.settings
             past.revisions.setdefault(service.revision, service.settings)
             has_passed = record.may_pass(key, service.settings) and any(
                 container.image == service.settings.image for container in service.containers
@@ -84,6 +88,7 @@ class Past:
         origins = past.origins(old) + [old.settings] * record.is_rollback
         if record.kind == "deploy" and past.stopped_replicas:
             origins = [replace(origin, replicas=new.settings.replicas) for origin in origins]
+            past.good = replace(past.good, replicas=new.settings.replicas)
         if old.settings == new.settings or not old.is_settled:
             past.previous += origins
         else:

@@ -78,6 +78,9 @@ class Snapshot:
         is_drained = self.nodes[node].spec.availability == pb.NODE_AVAILABILITY_DRAIN
         return not is_drained and meets(self.nodes[node], settings.constraints)
 
+    def is_paused(self, node: str) -> bool:
+        return self.nodes[node].spec.availability == pb.NODE_AVAILABILITY_PAUSE
+
     def eligible(self, settings: Settings) -> set[str]:
         """Returns the nodes that can take a new container."""
         active = {
@@ -104,8 +107,9 @@ class Record:
     at_exit: Snapshot
     after: Snapshot
     good: dict[str, Settings]
+    settled: dict[str, Settings]
     kept: dict[str, set[tuple[str, object]]]
-    """Like `good`, that of each `past.ServicePast` before the act."""
+    """Like `good` and `settled`, that of each `past.ServicePast` before the act."""
     kind: str = ""
     """The kind of command: "deploy", "update", "scale", "restart", "promote", "rotate", "remove",
     "rollback", "rollback_to" or "rollback_stack". Empty for what happens to nodes and containers."""
@@ -147,7 +151,14 @@ class Record:
 
     def has_worked(self, key: str) -> bool:
         """Whether the service has settings that work for all of its replicas."""
-        return self.after.services[key].is_settled or key not in self.good or is_good(self.good[key].image)
+        service = self.after.services[key]
+        if service.is_settled or key not in self.good:
+            return True
+        return is_good(self.good[key].image) and not self.holds_broken_replicas(key, service)
+
+    def holds_broken_replicas(self, key: str, service: Service) -> bool:
+        """Whether canaries are held, and the other replicas keep a bad release that no update has stopped."""
+        return service.state == "held" and not is_good(self.settled[key].image)
 
     def lacks_dependency(self, key: str) -> bool:
         needed = [self.before.services.get(name) for name in self.needs.get(key, ()) if name != MIGRATION]
