@@ -208,6 +208,8 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     versions = [old.settings, new.settings, *record.aims.get(key, ())]
     wanted = min(snapshot.placeable(settings) for snapshot in (before, after) for settings in versions)
     may_have_gaps = old.settings.may_give_up or old.settings.has("on_failure") or old.settings.is_global
+    # Only a budget lets a replica that has to leave its node wait for the broken one of a paused update.
+    may_have_gaps |= old.is_paused and not record.kind and not old.settings.has("budget", "no_outage")
     if may_have_gaps or _replaces_lone_canaries(record, key, old):
         wanted = min(wanted, len(old.serving))
     staying = old.serving
