@@ -250,7 +250,10 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     is_updated = (key in record.aims and record.kind != "scale") or old.is_rolling
     unconstrained = replace(settings, constraints=())
     drained = sum(not record.after.allows(container.node, unconstrained) for container in old.serving)
-    misplaced = sum(not record.after.allows(container.node, settings) for container in old.serving) - drained
+    # All but the canaries of a held update have the last good revision, with its constraints.
+    held_rules = record.good[key].constraints if old.state == "held" else ()
+    placed = replace(settings, constraints=(*settings.constraints, *held_rules))
+    misplaced = sum(not record.after.allows(container.node, placed) for container in old.serving) - drained
     # A container that crashes later has replaced its predecessor in either order.
     crashes = any(aim.quality in ("crash", "oom", "sick") for aim in record.aims.get(key, [settings]))
     stops_first = crashes or not overlaps
