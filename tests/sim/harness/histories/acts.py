@@ -376,7 +376,7 @@ async def rollback_to(operator: HistoryOperator, back: int) -> None:
 
 @act(
     # A project's rollback leaves out what runs once.
-    lambda operator: _has_files(operator) and "one_shot" not in operator.choices,
+    lambda operator: _has_files(operator) and operator.choices.isdisjoint(("one_shot", "job", "global_job")),
     steps=lambda operator: [n for n in (1, 1, 2) if n < len(operator.past.deployments)],
     force=(False, True),
 )

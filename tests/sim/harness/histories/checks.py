@@ -219,6 +219,10 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     if old.is_paused and not is_good(record.good[key].image) and record.good[key].image != old.settings.image:
         # Scaling down keeps the last good revision, even a bad release that has passed for one.
         staying = staying[max(0, old.settings.replicas - new.settings.replicas) :]
+    if old.settings.is_global and old.is_settled and not is_good(old.settings.image):
+        # A node that was paused gets the bad release that has passed on the others.
+        resumed = after.eligible(old.settings) - before.eligible(old.settings)
+        staying = [run for run in staying if run.node not in resumed]
     floor = min(len(staying), wanted - _planned_stops(record, key, old))
     floor -= sum(not container.was_stopped or container.node in after.lost for container in ended)
     yield fewest >= floor, f"{key} fell from {len(old.serving)} to {fewest} replicas, below {floor}"
