@@ -32,7 +32,10 @@ def surplus_slots(
         is_bad = context.is_paused and not context.is_good(slot.task)
         faults[slot.number] = IDLE * is_idle + BAD_REVISION * is_bad
         yield
-    node_ids = yield from slot_nodes((task for slot in slots for task in slot.tasks), context.node)
+    # After a rollback, a slot's newest task may be the outdated one, which will not stay.
+    leaving = {task.id for slot in slots if slot.current for task in slot.outdated}
+    staying = (task for slot in slots for task in slot.tasks if task.id not in leaving)
+    node_ids = yield from slot_nodes(staying, context.node)
     nodes = {number: node for number, node_id in node_ids.items() if (node := context.node(node_id))}
     tasks = {slot.number: slot.task for slot in slots}
     numbers = set((yield from removal_order(template, tasks, nodes, faults))[:count])

@@ -87,3 +87,11 @@ def test_a_history_shrinks_to_the_acts_and_settings_that_its_failure_needs():
         smallest = Shrinking(schedule, play(schedule).violations, seconds=60).run()
 
     assert [(step.act, step.args) for step in smallest.steps] == [choose("on_failure"), CREATE, EXIT]
+
+
+def test_replicas_are_spread_after_the_rollback_of_a_canary_release_that_also_scaled_up():
+    settings = map(choose, ("dependency", "canary", "start_first", "rolls_back"))
+    constrain = ("toggle_constraint", {"constraint": "node.hostname!=w1", "by": "hand"})
+    acts = history_of(*settings, CREATE, constrain, ("scale", {"replicas": 2}), release("sick"))
+
+    assert play(history_schedule(7032).with_steps(acts.steps)).violations == []
