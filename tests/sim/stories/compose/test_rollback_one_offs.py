@@ -176,12 +176,20 @@ async def test_a_server_with_a_port_is_rolled_back_although_it_once_exited_with_
 
 @story(on_workers)
 async def test_a_second_rollback_returns_to_a_release_without_running_its_failed_pre_start_step(operator):
-    runs = record_runs(operator, failing=["once:2"])
+    runs = []
+
+    def run_step(task):
+        if task.one_off:
+            runs.append(task.spec.container_spec.image[:4])
+            return Behaviour(run_seconds=1, exit_code=int(runs[-1] == "ok:2"))
+        return None
+
+    behave(operator, run_step)
     for tag, status in ((1, 0), (2, 1)):
-        await up(operator, status=status, web=service(f"ok:{tag}", pre_start=[{"image": f"once:{tag}"}]))
+        await up(operator, status=status, web=service(f"ok:{tag}", pre_start=[{"command": "migrate"}]))
     await run(operator, "service rollback shop_web")
     assert images(operator, "shop_web") == ["ok:1"]
 
     assert "which this one undoes" in await run(operator, "service rollback shop_web")
 
-    assert (runs, images(operator, "shop_web")) == (["once:1", "once:2"], ["ok:2"])
+    assert (runs, images(operator, "shop_web")) == (["ok:1", "ok:2"], ["ok:2"])
