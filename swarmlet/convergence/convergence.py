@@ -22,7 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import is_run_finished, schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_running, is_running_healthy, is_terminal
-from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back, tolerates
+from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, cannot_roll_back, is_rolling_back, tolerates
 from swarmlet.convergence.goal import (
     ROLLING,
     Goal,
@@ -34,7 +34,6 @@ from swarmlet.convergence.goal import (
 )
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
 from swarmlet.convergence.slot_history import SlotHistory
-from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.convergence.unplaced import awaits_node, describe_unplaced, excused_seconds
 from swarmlet.rules.nodes.global_nodes import exclusion_reason, has_matching_node, is_paused_for, why_none
@@ -226,7 +225,7 @@ class Convergence:
         if status.is_over or not status.total:
             self._await_stopping(status, now_seconds)
         if is_stopped:
-            status.gate = describe_gate(service)
+            status.gate = _describe_gate(service)
         if 0 < status.left_seconds < REQUEUE_SECONDS:
             status.requeue_after_seconds = status.left_seconds
         if status.stopping:
@@ -276,7 +275,7 @@ class Convergence:
         if was_rolled_back or status.state in PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:
-            raise NotConverged(f"{self._cause}{ending(status)}{remedy_for_pause(service)}")
+            raise NotConverged(f"{self._cause}{_output_suffix(status)}{_remedy_for_pause(service)}")
         if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
             raise NotConverged(
                 f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
@@ -284,7 +283,7 @@ class Convergence:
             )
         if was_rolled_back and status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             raise NotConverged(
-                f"{self._cause}{ending(status)}The update was rolled back: "
+                f"{self._cause}{_output_suffix(status)}The update was rolled back: "
                 f"service {self.name} runs its last good revision"
             )
         if is_rolling_back(service) and self._is_blocked_by_budget(service):
@@ -627,3 +626,36 @@ def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
     if failed is not None:
         return f"{describe_outcome(failed, is_given_up=slot.phase is Phase.GIVEN_UP)}: {reason_of(failed)}"
     return reason_of(task) if task.status.err else task.status.health_error
+
+
+def _describe_gate(service: pb.Service) -> str:
+    """Returns the message for an update that is held at its canaries, or still paused."""
+    status = service.update_status
+    if status.state == pb.UPDATE_STATE_HELD:
+        return status.message
+    return f"its update is still paused, and its tasks keep their revision ({status.message})"
+
+
+def _remedy_for_pause(service: pb.Service) -> str:
+    """Returns advice on which command to run after the service's update has paused."""
+    name = service.spec.name
+    if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+        tasks_note = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
+        return f"{tasks_note}. Deploy again, or run `swarmlet service update {name}`, to try again"
+    resume = ""
+    if service.update_status.failed_before_start:
+        resume = f". Once the cause is fixed, `swarmlet service update {name}` resumes it"
+    if cannot_roll_back(service.update_status) or not service.HasField("previous_spec"):
+        return f"The update is paused: see `swarmlet service ps {name}`{resume}"
+    remedy = f"The update is paused: go back with `swarmlet service rollback {name}`"
+    if service.update_status.failed_port_check:
+        remedy += (
+            f", or, if the port is closed on purpose, run `swarmlet service update --no-port-check {name}`"
+        )
+    return remedy + resume
+
+
+def _output_suffix(status: pb.UpdateStatus) -> str:
+    """Returns the text that follows a failure's cause: a full stop, and any output of a failed pre_start."""
+    lines = "".join(f"  | {line}\n" for line in status.output.splitlines())
+    return f". Its output ends with:\n{lines}" if lines else ". "

@@ -9,10 +9,10 @@ from swarmlet.api.features import CAUSES_LEVEL, LAST_GOOD_LEVEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.rules.services import updates
-from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.services.revision import Revision, revision_digest
 from swarmlet.rules.tasks.service_kind import kind_of
-from swarmlet.store.dependencies import restore_needs
 from swarmlet.store.following import note_replacement, note_rollback
+from swarmlet.store.lineage import dependencies_at
 from swarmlet.store.tables import Tables
 
 
@@ -34,7 +34,7 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
             note_replacement(service, current.spec)
         if not is_submitted:
             note_rollback(service, current.spec)
-            restore_needs(view, service)
+            _restore_needs(view, service)
     if view.feature_level < LAST_GOOD_LEVEL:
         service.ClearField("last_good")
     if view.feature_level < CAUSES_LEVEL and service.update_status.cannot_roll_back:
@@ -49,3 +49,23 @@ def is_update_due(view: Tables, service: pb.Service) -> bool:
         return False
     tasks = filter(is_desired_up, view.tasks.find("service", service.id))
     return any(map(Revision(service, view.nodes.get).is_outdated, tasks))
+
+
+def _restore_needs(view: Tables, service: pb.Service) -> None:
+    """Gives a service that has just been rolled back the dependencies that its release last had.
+
+    They stay unless an undone revision has changed them: a deployment that changes nothing else makes no
+    revision, so the history may lack the present ones.
+    """
+    if not service.HasField("dependencies"):
+        return
+    revisions, digest = view.history.revisions_of(service.id), revision_digest(service.spec)
+    matches = (revision for revision in reversed(revisions) if revision_digest(revision.spec) == digest)
+    if (restored := next(matches, None)) is None:
+        return
+    earlier, undone = (dependencies_at(revisions, revision.number) for revision in (restored, revisions[-1]))
+    successor = next((revision for revision in revisions if revision.number > restored.number), None)
+    if successor is not None and successor.HasField("replaced"):
+        earlier = pb.Dependencies(needs=successor.replaced.needs)
+    if earlier is not None and (undone is None or earlier.needs != undone.needs):
+        service.dependencies.needs[:] = earlier.needs
