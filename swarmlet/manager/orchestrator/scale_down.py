@@ -33,7 +33,8 @@ def surplus_slots(
         faults[slot.number] = IDLE * is_idle + BAD_REVISION * is_bad
         yield
     # After a rollback, a slot's newest task may be the outdated one, which will not stay.
-    leaving = {task.id for slot in slots if slot.current for task in slot.outdated}
+    placed = (slot for slot in slots if any(task.node_id for task in slot.current))
+    leaving = {task.id for slot in placed for task in slot.outdated}
     staying = (task for slot in slots for task in slot.tasks if task.id not in leaving)
     node_ids = yield from slot_nodes(staying, context.node)
     nodes = {number: node for number, node_id in node_ids.items() if (node := context.node(node_id))}
