@@ -21,6 +21,7 @@ from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.work import CommandRecord, is_superseded
 from swarmlet.convergence.results import REQUEUE_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.ending_tasks import EndingTasks, of_removed_services
 from swarmlet.stack.history import removal_order
 from swarmlet.util.plurals import counted
@@ -123,7 +124,8 @@ def _remove_secrets_and_configs(client: Client, stack: str, kept_ids: AbstractSe
     for service in client.find(pb.Service) if payloads else ():
         container = service.spec.task_template.container_spec
         if service.spec.labels.get(STACK_LABEL, stack) != stack:
-            users |= {("secret", secret.secret_name): service.spec.name for secret in container.secrets}
+            secrets = [*(secret.secret_name for secret in container.secrets), *password_secrets(service.spec)]
+            users |= {("secret", name): service.spec.name for name in secrets}
             users |= {("config", config.config_name): service.spec.name for config in container.configs}
     is_clean = True
     for payload in payloads:
