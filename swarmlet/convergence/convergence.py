@@ -531,7 +531,8 @@ class Convergence:
         """Raises NotConverged once a task has failed that will not be replaced, or not within the timeout."""
         given_up = [slot for slot in status.slots.values() if slot.phase is Phase.GIVEN_UP]
         unsettled = [slot for slot in status.slots.values() if not slot.is_settled]
-        if len(status.slots) == status.total and all(map(self._is_retried_too_late, unsettled)):
+        is_timed = now > self._restarted_at and len(status.slots) == status.total
+        if is_timed and all(map(self._is_retried_too_late, unsettled)):
             given_up = unsettled
         is_at_work = is_job(status.service.spec.mode) and any(map(is_desired, self._tasks.values()))
         if not given_up or is_at_work or status.service.update_status.state in ROLLING:
