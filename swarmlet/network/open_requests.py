@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.05
 QUICK_RESPONSE_SECONDS = 0.1
 """Busy kept connections always have a request in flight. Those that get responses this often are awaited only
-for this long, because no later moment would be better. It must exceed `pingpong.SETTLE_SECONDS`."""
+for this long, because no later moment would be better. It must exceed `sockets.SETTLE_SECONDS`."""
 _TICK_SECONDS_MAX = 0.01
 """The kernel counts in ticks, so a response from just before the wait can seem to be younger than it."""
 REQUEST_AGE_SECONDS_MAX = 60.0

@@ -246,7 +246,7 @@ class ServiceWaiter:
         return pause
 
     def _evaluate(self, awaited: PendingService, now: float) -> float:
-        """Updates the service's outlook; returns the seconds until the next update. Raises NotConverged."""
+        """Evaluates the service again; returns the seconds until the next evaluation. Raises NotConverged."""
         if awaited.error is not None:
             return REQUEUE_SECONDS
         if not awaited.convergence.is_known:

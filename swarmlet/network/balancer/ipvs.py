@@ -221,7 +221,7 @@ def _firewall_marks(services: Mapping[int, VirtualService]) -> dict[Address, int
 
 
 def _local_routes(services: Mapping[int, VirtualService]) -> dict[Address, Address]:
-    """Maps the virtual IP of each service that the caller is a backend of to the caller's address."""
+    """Maps the virtual IP of each service that this container is a backend of to the container's address."""
     return {service.address: service.caller for service in services.values() if _route_source(service)}
 
 

@@ -2,12 +2,12 @@
 
 Two database servers on one directory destroy it, and their lock files do not reach across containers.
 
-    a second writer by   | single_writer is true | a known database          | any other local volume
-    ---------------------+-----------------------+---------------------------+-----------------------
-    more replicas        | is refused            | is refused if it has data | gets a warning
-    update or rollback   | old task stops first  | old task stops first      | follows the update order
-    `service run`        | is refused            | is refused                | gets a warning
-    a server beside it   | waits                 | waits                     | starts
+    a second writer by          | single_writer is true | a known database          | other local volumes
+    ----------------------------+-----------------------+---------------------------+--------------------
+    more replicas               | is refused            | is refused if it has data | gets a warning
+    an update or a rollback     | old task stops first  | old task stops first      | follows the order
+    `service run` of its server | is refused            | is refused                | gets a warning
+    a program that it excludes  | waits                 | waits                     | excludes none
 
 The rows are decided by `second_writer_refusal`, `why_one_writer`, `rerun_refusal` and `Program.excludes`.
 `guarded_mounts` returns the data of the first two columns. With `single_writer` set to false, several writers

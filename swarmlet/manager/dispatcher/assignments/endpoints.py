@@ -242,7 +242,7 @@ def _hostname_of(view: Tables, task: pb.Task) -> str:
 
 
 def _started_container(task: pb.Task) -> str:
-    """Returns the task's container id once it has started. An earlier id would cost an extra broadcast."""
+    """Returns the task's container id once it has started. Sooner, it would cost another broadcast."""
     return task.status.container_status.container_id if task.status.state >= pb.TASK_STATE_STARTING else ""
 
 

@@ -264,7 +264,7 @@ def _record(container: Mapping[str, Any], mount: Json) -> pb.UnnamedVolume:
 
 
 def _kept_records(response: Json) -> list[pb.UnnamedVolume]:
-    """Reads the records of the listed unnamed volumes that hold data. Blocks."""
+    """Describes those anonymous volumes in the engine's list that hold data. Blocks."""
     volumes = (volume for volume in response.get("Volumes") or () if ANONYMOUS.fullmatch(volume["Name"]))
     records = (volume_files.read_record(volume)[0] for volume in volumes)
     return [record for record in records if record is not None and record.has_data]

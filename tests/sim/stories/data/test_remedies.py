@@ -102,7 +102,7 @@ async def test_the_original_of_a_copy_is_refused_after_the_project_was_down(user
 
 
 @story(database, {"mount": "data"}, {"mount": "./data"})
-async def test_a_project_renamed_back_to_its_first_name_is_refused_its_outdated_data(user):
+async def test_a_project_renamed_back_to_its_first_name_may_not_start_on_outdated_data(user):
     await user.run("stack rm shop")
     await user.follow(way(await user.refusal(user.operator.up(project="store")), "copy the data"))
     await user.up(project="store")

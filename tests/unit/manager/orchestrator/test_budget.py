@@ -307,7 +307,7 @@ def reported(state, *tasks):
     return plan.edits
 
 
-def test_the_first_refusal_is_stored_once_and_cleared_when_it_ends():
+def test_a_wait_for_the_budget_is_stored_once_and_cleared_when_it_ends():
     tasks = [old(1, STARTING), old(2), old(3), old(4, STARTING)]
     state = RolloutState(limited(0, 4), *tasks)
 
