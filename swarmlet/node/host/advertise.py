@@ -112,7 +112,9 @@ def with_choice(membership: Membership, requested: str, config: DaemonConfig) ->
     """Returns the membership with a record of the --advertise-addr that a command has given, if any."""
     if not requested:
         return membership
-    interfaces = {name for name, _ in _ipv4_addresses()}
+    # Listing interfaces imports psutil, which a node that is given an address does not need.
+    is_address = re.fullmatch(r"\d+(\.\d+){3}(:\d+)?", requested)
+    interfaces = set() if is_address else {name for name, _ in _ipv4_addresses()}
     interface = next((name for name in (requested, requested.rpartition(":")[0]) if name in interfaces), "")
     return replace(membership, chosen_beside=config.advertise_addr, chosen_interface=interface)
 
@@ -235,6 +237,8 @@ def with_current_address(membership: Membership, config: DaemonConfig) -> Member
 
 def _address_on_chosen_interface(membership: Membership) -> str:
     """Returns the advertise address, or its interface's new one if a command named that interface."""
+    if not membership.chosen_interface:
+        return membership.advertise_addr
     host, port = split_address(membership.advertise_addr)
     hosts = [ip for name, ip in _ipv4_addresses() if name == membership.chosen_interface]
     # A DHCP client may assign itself a link-local address while it has no lease.
