@@ -59,8 +59,11 @@ async def test_replaced_data_is_kept_in_a_volume_that_no_task_gets_until_it_is_u
 
     assert await run(runtime, data, "cat /v/rows") == "new"
     assert [mark.name for mark in (await runtime.describe()).volumes.superseded] == [kept]
+    # A daemon removes the containers of tasks that it does not know, so two must not run at once.
+    await runtime.close()
+    runtime = daemon()
     with pytest.raises(TaskRejected, match="was superseded by the copy on host2"):
-        await run(daemon(), kept, "cat /v/rows")
+        await run(runtime, kept, "cat /v/rows")
     await call(runtime, kept, unmark=MARK.id)
     assert await run(runtime, kept, "cat /v/rows") == "old"
 

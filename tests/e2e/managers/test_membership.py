@@ -105,6 +105,7 @@ def test_a_manager_learns_of_its_demotion_although_all_managers_in_its_log_are_g
     group.swarmlet("node", "demote", away, node=others[0])
     group.swarmlet("node", "promote", "worker1", node=others[0])
     group.until(lambda: _is_manager(group, "worker1"), "worker1 a manager")
+    group.until(lambda: "worker1" in _voters(group, others[0]), "worker1 with a vote")
     group.swarmlet("node", "demote", *others, node="worker1")
     group.until(lambda: _voters(group, "worker1") == {"worker1"}, "worker1 the only manager")
     # As if it had run meanwhile: its agent would have followed the leader, although its log did not.

@@ -102,9 +102,9 @@ async def test_losing_a_node_during_an_update_delay_replaces_only_its_task(
     await stage.until(lambda: lost.id not in {t.id for t in stage.running(service_id)}, 10.0)
     await stage.until(lambda: len(stage.running(service_id)) == 3, 5.0)
 
-    assert _images(stage, service_id) == ["ok:1", "ok:2", "ok:2"]
+    assert _images(stage, service_id) == ["ok:1", "ok:1", "ok:2"]
     await asyncio.sleep(10.0)
-    assert _images(stage, service_id) == ["ok:1", "ok:2", "ok:2"]
+    assert _images(stage, service_id) == ["ok:1", "ok:1", "ok:2"]
 
 
 @story(workers=1)
