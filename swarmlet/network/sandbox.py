@@ -151,9 +151,12 @@ class Sandbox:
         except BaseException:
             await self._leave(namespace)
             raise
-        has_ipvs = self._balancer is not None and self._balancer.name == "ipvs"
-        self.watch = NamespaceWatch(self.path, IPVS_SCOPE if has_ipvs else Scope())
+        self.watch = NamespaceWatch(self.path, IPVS_SCOPE if self.has_ipvs else Scope())
         self._namespace = namespace
+
+    @property
+    def has_ipvs(self) -> bool:
+        return self._balancer is not None and self._balancer.name == "ipvs"
 
     async def watch_interfaces(self, on_created: Callable[[], object]) -> None:
         """Calls `on_created` when the container first creates a network interface of its own.
@@ -161,7 +164,7 @@ class Sandbox:
         Does nothing unless the balancer is IPVS, which then needs a sync.
         """
         namespace = self._namespace
-        if namespace is None or self._balancer is None or self._balancer.name != "ipvs":
+        if namespace is None or not self.has_ipvs:
             return
         # Without it, the next check for repairs finds the interface.
         with suppress(OSError):

@@ -27,7 +27,7 @@ from swarmlet.network.dns.upstream import Nameserver, Upstream, node_nameservers
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.sandbox import Sandbox, SandboxSpec
-from swarmlet.network.threads import in_thread, limited
+from swarmlet.network.threads import AT_ONCE_MAX, NFTABLES_AT_ONCE_MAX, in_thread, limited
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer
 from swarmlet.util.task_set import TaskSet
@@ -189,7 +189,8 @@ class Sandboxes:
         self, sandboxes: Sequence[Sandbox], sync_one: Callable[[Sandbox], Awaitable[Mapping[str, int]]]
     ) -> list[Synced]:
         """Syncs the sandboxes concurrently. Returns the outcomes, except errors of ended containers."""
-        outcomes = await asyncio.gather(*map(limited(sync_one), sandboxes), return_exceptions=True)
+        at_once = AT_ONCE_MAX if any(sandbox.has_ipvs for sandbox in sandboxes) else NFTABLES_AT_ONCE_MAX
+        outcomes = await asyncio.gather(*map(limited(sync_one, at_once), sandboxes), return_exceptions=True)
         return [
             (dict(sandbox.callers), outcome)
             for sandbox, outcome in zip(sandboxes, outcomes, strict=True)

@@ -17,6 +17,8 @@ from typing import ParamSpec, TypeVar
 IDLE_SECONDS = 10.0
 AT_ONCE_MAX = 4
 """How many namespaces' threads work at a time. They compete with the event loop for the interpreter lock."""
+NFTABLES_AT_ONCE_MAX = 16
+"""The same for writes to nftables, which mostly wait in the kernel."""
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -65,9 +67,9 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **options: P.kwargs)
     return await asyncio.get_running_loop().run_in_executor(POOL, partial(work, *args, **options))
 
 
-def limited(work: Callable[[S], Awaitable[T]]) -> Callable[[S], Awaitable[T]]:
-    """Returns `work`, limited to AT_ONCE_MAX concurrent calls."""
-    semaphore = asyncio.Semaphore(AT_ONCE_MAX)
+def limited(work: Callable[[S], Awaitable[T]], at_once: int = AT_ONCE_MAX) -> Callable[[S], Awaitable[T]]:
+    """Returns `work`, limited to `at_once` concurrent calls."""
+    semaphore = asyncio.Semaphore(at_once)
 
     async def call_with_semaphore(item: S) -> T:
         async with semaphore:
