@@ -41,12 +41,13 @@ async def test_nothing_is_touched_before_the_first_table(node: Node) -> None:
     assert not node.overlays.syncs.is_set()
 
 
-async def test_concurrent_container_syncs_are_bounded(node, monkeypatch) -> None:
+@pytest.mark.parametrize(("is_ipvs", "limit"), [(True, 4), (False, 16)])
+async def test_concurrent_container_syncs_are_bounded(node, monkeypatch, is_ipvs, limit) -> None:
     """Each has a thread. A hundred at work would starve the event loop, and the node would be marked Down."""
     at_once, busy = [], set()
 
     class Counted(Container):
-        is_up = True
+        is_up, has_ipvs = True, is_ipvs
 
         async def sync(self, desired, *, verify):
             busy.add(self)
@@ -63,7 +64,7 @@ async def test_concurrent_container_syncs_are_bounded(node, monkeypatch) -> None
     async with plane._reconciler._repairing:
         assert len(await containers.sync()) == 100
 
-    assert 1 < max(at_once) <= 4
+    assert max(at_once) == limit
 
 
 def encrypted_table() -> EndpointTable:
