@@ -165,6 +165,7 @@ async def test_every_action_works_from_the_page_and_shows_its_command_line(
         await page.click("tiny", within="table")
         (lab.directory / "tiny.yml").write_text("services: {one: {image: 'one:2', command: sleep 3600}}")
         lab.swarmlet("stack", "deploy", "--detach", "--resolve-image", "never", "-c", file, "tiny")
+        await page.sees("one:2")
         await change(page, "Roll back", "swarmlet stack rollback tiny")
         assert [row["Image"] for row in lab.rows("stack", "services", "tiny")] == ["one:1"]
         await change(page, "Remove", "swarmlet stack rm tiny")

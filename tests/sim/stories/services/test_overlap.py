@@ -26,7 +26,7 @@ KINDS = {
     "one replica": ["", "--update-order stop-first --constraint node.role==worker"],
     "`start-first`": [FIRST, f"{SEVERAL} {FIRST}"],
     "the slot in its hostname": [f"{SEVERAL} {NAMED}", NAMED],
-    "the same, `start-first`": [f"{SEVERAL} {NAMED} {FIRST}"],
+    "the slot in its hostname, `start-first`": [f"{SEVERAL} {NAMED} {FIRST}"],
     "an unpinned volume or bind mount": [f"{SEVERAL} {VOLUME}", PATH],
     "a bind mount, `start-first`": [f"{PATH} {FIRST}", f"{ON_SHARE} {FIRST} --single-writer=false"],
     "a database or `--single-writer`, in either order": [
@@ -35,7 +35,7 @@ KINDS = {
         f"{SEVERAL} {VOLUME} {FIRST} --single-writer --pin-volumes=false",
         f"{POSTGRES} {NFS},target=/backups",
     ],
-    "the same, on a file server": [
+    "a database or `--single-writer`, on a file server": [
         f"{ON_SHARE} {FIRST} --pin-volumes",
         f"{NFS},target=/var/lib/mysql --sticky-volumes --sticky-wait 10s",
         f"{NFS},target=/data {FIRST} --single-writer",
