@@ -64,9 +64,9 @@ class Spread:
     def add(self, node: pb.Node) -> None:
         """Counts one more slot on the node."""
         self.on_node[node.id] += 1
-        for place in self.places(node):
-            self._counts[place] += 1
-            self._count_max[place[:-1]] = max(self._count_max[place[:-1]], self._counts[place])
+        for place_key in self.places(node):
+            self._counts[place_key] += 1
+            self._count_max[place_key[:-1]] = max(self._count_max[place_key[:-1]], self._counts[place_key])
 
     def crowding(self, node: pb.Node) -> tuple[int, ...]:
         """Returns a sort key by which the node is lowest where one more slot is spread best.
@@ -75,9 +75,9 @@ class Spread:
         comes first: a slot that leaves such a zone would leave it so.
         """
         key: list[int] = []
-        for place in self.places(node):
-            count = self._counts[place]
-            key += self._count_max[place[:-1]] - count < DIFFERENCE_MIN, count
+        for place_key in self.places(node):
+            count = self._counts[place_key]
+            key += self._count_max[place_key[:-1]] - count < DIFFERENCE_MIN, count
         return tuple(key)
 
     def gain(self, source: pb.Node, target: pb.Node) -> tuple[int, ...]:
