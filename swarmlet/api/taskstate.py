@@ -73,6 +73,11 @@ def is_desired(task: pb.Task) -> bool:
     return is_to_run(task.desired_state) and not is_terminal(task.status.state)
 
 
+def is_desired_ready(task: pb.Task) -> bool:
+    """Whether the task is only to be prepared for now: its desired state is Ready."""
+    return task.desired_state == pb.TASK_STATE_READY
+
+
 def has_run(task: pb.Task) -> bool:
     """Whether the task runs, or once did. Only such a task can have written data."""
     return task.HasField("running_since") or task.status.state == pb.TASK_STATE_RUNNING

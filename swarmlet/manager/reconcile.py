@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from itertools import chain, islice
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import structlog
 
@@ -44,6 +44,7 @@ Edit = Callable[[Transaction], None]
 """One unit of change: checks again what it relies on and is never split."""
 T = TypeVar("T")
 P = ParamSpec("P")
+Stored = TypeVar("Stored", pb.Task, pb.Service)
 
 log = structlog.get_logger(__name__)
 
@@ -55,6 +56,24 @@ def edit(change: Callable[Concatenate[Transaction, P], None]) -> Callable[P, Edi
         return lambda tx: change(tx, *args, **kwargs)
 
     return planned
+
+
+def patch(planned: Stored, only_if: Callable[[Stored], bool] = lambda _: True, **fields: Any) -> Edit:
+    """Returns an edit that replaces these fields of an object, and keeps its others as they are by then.
+
+    None clears a field. The edit does nothing if the object is gone, or if `only_if` rejects it.
+    """
+    new_values = type(planned)(**fields)
+
+    def apply(tx: Transaction) -> None:
+        current = tx.get(type(planned), planned.id)
+        if current is not None and only_if(current):
+            with tx.edit(current) as changed:
+                for name in fields:
+                    changed.ClearField(name)  # type: ignore[arg-type]
+                changed.MergeFrom(new_values)
+
+    return apply
 
 
 @dataclass

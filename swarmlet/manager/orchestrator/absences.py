@@ -21,9 +21,8 @@ from swarmlet.manager.orchestrator.dependencies import (
     runs_once,
     servers_needed_by,
 )
-from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.manager.reconcile import Key, ReconcilePlan, patch
 from swarmlet.rules.services.dependencies import dependencies_of
-from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
@@ -79,12 +78,12 @@ class Absences:
         match key:
             case ("needs", str(service_id)) if (service := view.services.get(service_id)) is not None:
                 plan.others.extend(other.id for other in servers_needed_by(view, service))
-                if not service.HasField("dependencies") and (recorded := _from_history(view, service_id)):
-                    plan.edits.append(_store_dependencies(service_id, recorded))
+                if _lacks_dependencies(service) and (recorded := _from_history(view, service_id)):
+                    plan.edits.append(patch(service, _lacks_dependencies, dependencies=recorded))
             case str(service_id) if (service := view.services.get(service_id)) is not None:
                 absence = self._count(view, service, now)
                 if absence != service.absence:
-                    plan.edits.append(_store_absence(service_id, absence))
+                    plan.edits.append(patch(service, absence=absence if absence.seconds else None))
                 if service_id in self._counts:
                     plan.requeue_at(now + POLL)
             case str(service_id):
@@ -124,6 +123,10 @@ def _keys_of(service: pb.Service) -> list[Key]:
     return [service.id, ("needs", service.id)] if is_of_stack else []
 
 
+def _lacks_dependencies(service: pb.Service) -> bool:
+    return not service.HasField("dependencies")
+
+
 def _stored(seconds: float) -> int:
     """Rounds the seconds down to a multiple of STORED_SECONDS, and caps them at WAIT_SECONDS_MAX."""
     return min(int(seconds) // STORED_SECONDS * STORED_SECONDS, WAIT_SECONDS_MAX)
@@ -142,22 +145,3 @@ def _from_history(view: Tables, service_id: str) -> pb.Dependencies | None:
         {need for dependencies in known_dependencies for need in dependencies.needs}
     )
     return known_dependencies[-1]
-
-
-@edit
-def _store_dependencies(tx: Transaction, service_id: str, dependencies: pb.Dependencies) -> None:
-    """Stores the dependencies in the service, unless the service has some already."""
-    service = tx.get(pb.Service, service_id)
-    if service is not None and not service.HasField("dependencies"):
-        with tx.edit(service) as changed:
-            changed.dependencies.CopyFrom(dependencies)
-
-
-@edit
-def _store_absence(tx: Transaction, service_id: str, absence: pb.ServiceAbsence) -> None:
-    """Stores in the service how long it has had no healthy task. An absence of 0 seconds clears the field."""
-    if (service := tx.get(pb.Service, service_id)) is not None:
-        with tx.edit(service) as changed:
-            changed.ClearField("absence")
-            if absence.seconds:
-                changed.absence.CopyFrom(absence)

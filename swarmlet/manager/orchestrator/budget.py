@@ -21,7 +21,7 @@ from swarmlet.api.taskstate import awaits_ports, is_desired, is_ready, is_runnin
 from swarmlet.manager.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.tasks import is_down, is_over, time_of
-from swarmlet.manager.reconcile import ReconcilePlan, edit
+from swarmlet.manager.reconcile import ReconcilePlan, patch
 from swarmlet.rules.nodes.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.services.budget import budget_group
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself, slot_order, waits_for_node
@@ -86,7 +86,7 @@ class Budget:
             # Requeue even if the stop was allowed: `spend` may still refuse it.
             plan.requeue_at(self._now + POLL_INTERVAL)
         if self._service.budget_wait != (self._wait or pb.BudgetWait()):
-            plan.edits.append(_set_wait(self._service.id, self._wait))
+            plan.edits.append(patch(self._service, budget_wait=self._wait))
 
     def missing_besides(self, slots: Collection[SlotKey]) -> list[Missing]:
         """The missing replicas of the service or its group, apart from those of these slots."""
@@ -257,13 +257,3 @@ def _has_failed(tasks: Sequence[pb.Task]) -> bool:
         and ended_by_itself(ended_task)
         and ended_task.spec == max(tasks, key=slot_order).spec
     )
-
-
-@edit
-def _set_wait(tx: Transaction, service_id: str, wait: pb.BudgetWait | None) -> None:
-    """Stores in the service why its disruption budget delays a stop. None clears the stored reason."""
-    if (service := tx.get(pb.Service, service_id)) is not None:
-        with tx.edit(service) as changed:
-            changed.ClearField("budget_wait")
-            if wait is not None:
-                changed.budget_wait.CopyFrom(wait)

@@ -14,9 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import is_desired_up, is_running_healthy
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_for
-from swarmlet.manager.reconcile import edit
 from swarmlet.rules.tasks.slot_tasks import group_slots
-from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
 WAIT_SECONDS_MAX = 120
@@ -109,12 +107,3 @@ def _reachable(
                     yield other
                     if through(other):
                         queue.append(other)
-
-
-@edit
-def note_wait(tx: Transaction, task_id: str, name: str) -> None:
-    """Stores which service the task waits for, for the displays."""
-    task = tx.get(pb.Task, task_id)
-    if task is not None and task.desired_state == pb.TASK_STATE_READY:
-        with tx.edit(task) as changed:
-            changed.awaited_service = name

@@ -11,12 +11,11 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_ready, is_running
-from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, patch
 from swarmlet.rules.routes.spec import target_ports
 from swarmlet.rules.services.readiness import expected_ports, learn_ports
 from swarmlet.rules.services.revision import Revision, revision_digest
 from swarmlet.rules.services.updates import is_verified
-from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
@@ -68,12 +67,19 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
         if is_desired(task) and not task.one_off:
             (outdated if revision.is_outdated(task) else current).append(task)
         yield None
+
+    def is_unchanged(stored: pb.Service) -> bool:
+        has_same_digest = stored.fatal_probe_digest == service.fatal_probe_digest
+        return has_same_digest and stored.spec_version == service.spec_version
+
     if service.spec.no_port_check and (service.skips_probe or service.fatal_probe_digest):
-        yield _store_skips_probe(service, False)
+        yield patch(service, is_unchanged, skips_probe=False, fatal_probe_digest=None)
     elif service.fatal_probe_digest and is_verified(service):
         # The probe was the cause only if the revision has run well without it.
         is_confirmed = service.fatal_probe_digest == revision_digest(service.spec)
-        yield _store_skips_probe(service, service.skips_probe or is_confirmed)
+        yield patch(
+            service, is_unchanged, skips_probe=service.skips_probe or is_confirmed, fatal_probe_digest=None
+        )
     if service.spec.no_port_check:
         known_ports = pb.KnownPorts()
     elif is_verified(service) and not outdated:
@@ -81,7 +87,7 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
     else:
         known_ports = service.known_ports
     if known_ports != service.known_ports:
-        yield _store_known(service, known_ports)
+        yield patch(service, is_unchanged, known_ports=known_ports)
         return
     expected = expected_ports(service, service.spec.endpoint_spec)
     tasks_to_update = current + outdated if expected.is_disabled else current
@@ -92,7 +98,9 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
         if unrouted := set(target_ports(task.endpoint.spec.routes)).difference(routed):
             task_ports = deepcopy(expected)
             task_ports.unrouted.extend(sorted(unrouted))
-        yield _store_expected(task.id, task_ports) if task.expected_ports != task_ports else None
+        yield (
+            patch(task, is_desired, expected_ports=task_ports) if task.expected_ports != task_ports else None
+        )
 
 
 def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
@@ -116,31 +124,3 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
         closed = {port for status in overdue for port in status.closed_ports.ports}
         known_ports.listening[:] = [port for port in known_ports.listening if port not in closed]
     return learn_ports(known_ports, digest, service.spec.endpoint_spec, observed)
-
-
-@edit
-def _store_known(tx: Transaction, planned: pb.Service, known_ports: pb.KnownPorts) -> None:
-    """Stores the ports of the service's last good revision, unless the spec has changed since."""
-    service = tx.get(pb.Service, planned.id)
-    if service is not None and service.spec_version == planned.spec_version:
-        with tx.edit(service) as changed:
-            changed.known_ports.CopyFrom(known_ports)
-
-
-@edit
-def _store_skips_probe(tx: Transaction, planned: pb.Service, skips_probe: bool) -> None:
-    """Stores whether the service's tasks get no probe, and forgets which revision was suspected."""
-    service = tx.get(pb.Service, planned.id)
-    if service is not None and service.fatal_probe_digest == planned.fatal_probe_digest:
-        with tx.edit(service) as changed:
-            changed.skips_probe = skips_probe
-            changed.fatal_probe_digest = b""
-
-
-@edit
-def _store_expected(tx: Transaction, task_id: str, expected: pb.ExpectedPorts) -> None:
-    """Stores the ports on which the task must listen to be ready, if the task is still desired."""
-    task = tx.get(pb.Task, task_id)
-    if task is not None and is_desired(task):
-        with tx.edit(task) as changed:
-            changed.expected_ports.CopyFrom(expected)

@@ -31,7 +31,7 @@ from swarmlet.api.taskstate import (
 )
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import is_down, shut_down, time_of, was_assigned
-from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit, patch
 from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.nodes.global_nodes import has_matching_node
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
@@ -174,7 +174,9 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         readable = _readable_history(view, forgotten)
     else:
         readable = _readable_history(view, _from_before_stop(service, tasks, forgotten), len(history))
-        archiving += (_archive(task.id) for task in forgotten if task.id in readable and not task.is_archived)
+        # Kept only for their logs, they must not affect placement or checks of data.
+        unarchived = (task for task in forgotten if task.id in readable and not task.is_archived)
+        archiving += (patch(task, is_archived=True) for task in unarchived)
     forgotten = [task for task in forgotten if task.id not in readable]
     kept = _history_kept(view, service, tasks)
     if 0 <= kept < len(history):
@@ -270,14 +272,6 @@ def _remove(tx: Transaction, task_id: str, now: datetime) -> None:
     elif task.desired_state < pb.TASK_STATE_REMOVE:
         # Perhaps the scheduler has only just given it to a node.
         shut_down(tx, task, pb.TASK_STATE_REMOVE, now)
-
-
-@edit
-def _archive(tx: Transaction, task_id: str) -> None:
-    """Marks the task as kept only for its log, so that it no longer affects placement or checks of data."""
-    if (task := tx.get(pb.Task, task_id)) is not None:
-        with tx.edit(task) as changed:
-            changed.is_archived = True
 
 
 @edit

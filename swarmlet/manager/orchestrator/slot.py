@@ -13,10 +13,9 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import is_desired_up, is_occupying
+from swarmlet.api.taskstate import is_desired_ready, is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import budget, restart
 from swarmlet.manager.orchestrator.context import REPORT_POLL, PlanContext
-from swarmlet.manager.orchestrator.dependencies import note_wait
 from swarmlet.manager.orchestrator.kept_tasks import plan_kept_tasks
 from swarmlet.manager.orchestrator.last_good import fallback_model
 from swarmlet.manager.orchestrator.replacement import Handover, handover_of, keeps_old_task, pair_of
@@ -31,7 +30,7 @@ from swarmlet.manager.orchestrator.tasks import (
     stop,
     time_of,
 )
-from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
+from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit, patch
 from swarmlet.placement.overlap import STAND_IN_DELAY, exclude_each_other, guarded_share
 from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
@@ -123,7 +122,7 @@ def _waits_for_dependency(context: PlanContext, task: pb.Task, plan: ReconcilePl
         # The task may get a node only at the next boot, when its dependencies are missing.
         return bool(context.service.dependencies.needs)
     if task.awaited_service != context.awaited_service:
-        plan.edits.append(note_wait(task.id, context.awaited_service))
+        plan.edits.append(patch(task, is_desired_ready, awaited_service=context.awaited_service))
     if context.awaited_service:
         plan.requeue_at(context.now + REPORT_POLL)
     return bool(context.awaited_service)

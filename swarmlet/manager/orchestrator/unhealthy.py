@@ -17,9 +17,8 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_ready, is_running
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over
-from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.manager.reconcile import Key, ReconcilePlan, patch
 from swarmlet.rules.tasks.slot_tasks import waits_for_node
-from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
@@ -89,7 +88,7 @@ def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         # Some slot is always changing during an update. Evict anyway: the update must see the failures of its
         # new tasks before it continues.
         due = [task for task in unhealthy if not context.revision.is_outdated(task)][:1]
-    plan.edits.extend(_evict(task.id) for task in due)
+    plan.edits.extend(patch(task, _awaits_eviction, evicted=True) for task in due)
 
 
 def _waits_for_running_task(context: PlanContext, task: pb.Task) -> bool:
@@ -102,12 +101,3 @@ def _is_steady(context: PlanContext, task: pb.Task) -> bool:
     """Whether the task has not changed for `ISOLATED_AFTER`."""
     changed_at = context.clock.time_of(task, task.updated_at)
     return is_over(changed_at + ISOLATED_AFTER, ISOLATED_AFTER, context.now)
-
-
-@edit
-def _evict(tx: Transaction, task_id: str) -> None:
-    """Marks the task as evicted, if the task is still running and unhealthy."""
-    task = tx.get(pb.Task, task_id)
-    if task is not None and _awaits_eviction(task):
-        with tx.edit(task) as changed:
-            changed.evicted = True

@@ -362,3 +362,31 @@ def test_a_busy_controller_plans_for_only_about_half_of_the_time() -> None:
         return len(controller.planned) * 0.02 / (loop.time() - began)
 
     assert 0.3 < run_virtually(share_of_planning) < 0.55
+
+
+async def test_a_patch_replaces_its_fields_and_keeps_a_change_made_since_the_plan() -> None:
+    planned = a_service()
+    planned.known_ports.listening.append(80)
+    planned.absence.seconds = 10
+    store = make_store(planned)
+    patch = reconcile.patch(planned, known_ports=pb.KnownPorts(listening=[443]), absence=None)
+
+    await store.update(reconcile.patch(planned, skips_probe=True))
+    await store.update(patch)
+
+    stored = store.view.services.get(planned.id)
+    assert (stored.known_ports.listening, stored.HasField("absence"), stored.skips_probe) == (
+        [443],
+        False,
+        True,
+    )
+
+
+async def test_a_patch_leaves_a_removed_or_rejected_object_alone() -> None:
+    service, removed = a_service(), a_service("removed")
+    store = make_store(service)
+
+    await store.update(reconcile.patch(removed, skips_probe=True))
+    await store.update(reconcile.patch(service, lambda stored: stored.spec.name == "other", skips_probe=True))
+
+    assert [stored.skips_probe for stored in store.view.services] == [False]
