@@ -26,7 +26,7 @@ class Revision:
         self._endpoint = service.spec.endpoint_spec
         self._has_left_ingress = service.has_left_ingress
         self._node_of = node_of
-        self._verdicts: dict[bytes, tuple[bool, bool]] = {}
+        self._verdicts: dict[bytes, bool] = {}
 
     @classmethod
     def after(
@@ -42,45 +42,35 @@ class Revision:
         does a change of ports, if the task's own ports serve everything that is published now, unless it
         would keep a way out of internal networks.
         """
-        template = self._template
-        if task.spec != template:
-            differs, only_in_placement = self._compare(task.spec, template)
-            node = self._node_of(task.node_id) if only_in_placement and task.node_id else None
-            if differs and (node is None or not node_matches(template.placement.constraints, node)):
+        if task.spec != self._template:
+            if not self.is_same_release(task):
                 return True
+            if task.spec.placement != (placement := self._template.placement):
+                node = self._node_of(task.node_id) if task.node_id else None
+                if node is None or not node_matches(placement.constraints, node):
+                    return True
         desired = self._endpoint
         if self._has_left_ingress and has_stale_gateway(task, desired):
             return True
         return not serves(task.endpoint.spec, desired) or _waits_for_removed_route(task, desired)
 
     def is_same_release(self, task: pb.Task) -> bool:
-        """Whether the task runs what the service's template says, whatever its placement and its ports."""
-        _, is_equal_but_for_placement = self._compare(task.spec, self._template)
-        return is_equal_but_for_placement
-
-    def _compare(self, spec: pb.TaskSpec, template: pb.TaskSpec) -> tuple[bool, bool]:
-        """Returns whether the specs differ, and whether they are equal apart from their placement.
+        """Whether the task runs what the service's template says, whatever its placement and its ports.
 
         Credentials and the swarm's defaults do not count.
         """
-        key = spec.SerializeToString(deterministic=True)
-        verdict = self._verdicts.get(key)
-        if verdict is None:
-            mine, desired = pb.TaskSpec(), pb.TaskSpec()
-            mine.CopyFrom(spec)
-            desired.CopyFrom(template)
-            for copy in (mine, desired):
-                copy.container_spec.ClearField("pull_auth")
-                if spec.has_default_log_driver and not (
-                    template.log_driver.name or template.log_driver.options
-                ):
-                    copy.ClearField("log_driver")
-                    copy.ClearField("has_default_log_driver")
-            differs = mine.placement != desired.placement
-            for copy in (mine, desired):
-                copy.ClearField("placement")
-            verdict = self._verdicts[key] = (differs or mine != desired, mine == desired)
-        return verdict
+        key = task.spec.SerializeToString(deterministic=True)
+        if key not in self._verdicts:
+            actual, desired = deepcopy(task.spec), deepcopy(self._template)
+            has_log_driver = desired.log_driver.name or desired.log_driver.options
+            for spec in (actual, desired):
+                spec.container_spec.ClearField("pull_auth")
+                spec.ClearField("placement")
+                if task.spec.has_default_log_driver and not has_log_driver:
+                    spec.ClearField("log_driver")
+                    spec.ClearField("has_default_log_driver")
+            self._verdicts[key] = actual == desired
+        return self._verdicts[key]
 
 
 def leaves_ingress(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
