@@ -41,6 +41,7 @@ from swarmlet.rules.services.budget import allows_no_stop, describe_wait
 from swarmlet.rules.services.dependencies import awaited_service_of
 from swarmlet.rules.services.revision import Revision, is_unseen
 from swarmlet.rules.services.updates import is_verified
+from swarmlet.rules.tasks.crash_loops import early_exits, is_between_runs
 from swarmlet.rules.tasks.slot_tasks import (
     Key,
     Phase,
@@ -378,9 +379,12 @@ class Convergence:
         task = slot_tasks.task
         hostname = "" if task.slot else self._hostname(task.node_id)
         slot = Slot(self._name_of(task), task, slot_tasks.phase, hostname)
-        failed = history.unresolved_failures(slot_tasks)
-        history.record_crash(failed)
+        monitor_seconds = monitor_of(service)
+        failed = history.record_failures(slot_tasks, monitor_seconds)
         self._set_monitor_times(service, slot, failed, now)
+        slot.is_between_runs = is_between_runs(slot_tasks, monitor_seconds)
+        if is_running(task) and len(lifetimes := early_exits(slot_tasks.tasks, monitor_seconds)) > 1:
+            slot.is_looping = slot.running_seconds < max(lifetimes) + monitor_seconds
 
         is_rolling = service.update_status.state in ROLLING
         awaits_port = is_port_awaited(service, task, slot.running_seconds)
@@ -389,13 +393,15 @@ class Convergence:
         must_complete = self._goal.must_complete or is_job(service.spec.mode)
         if is_steady:
             history.record_steady(slot, failed)
-        elif history.is_recycling(slot, failed) and not must_complete:
+        elif failed and history.has_recycled and slot.is_between_runs and not must_complete:
             slot.is_up = slot.is_settled = True
             return slot
         else:
             self._set_trouble(slot, failed)
         slot.is_up = slot.is_done or (is_serving and not must_complete and not slot.trouble)
-        _extend_monitor_after_crash(service, slot, history)
+        if history.crashed_after_seconds and is_running(task):
+            required_seconds = history.crashed_after_seconds + max(monitor_seconds, 2 * REQUEUE_SECONDS)
+            slot.left_seconds = max(0.0, required_seconds - slot.running_seconds)
         slot.is_settled = slot.is_up and is_steady and slot.left_seconds <= 0
 
         if slot.is_done or is_serving:
@@ -604,13 +610,6 @@ class Convergence:
             return False
         serving = {slot_of(task) for task in self._tasks.values() if is_running(task)}
         return bool(status.total and status.note) or len(serving | status.slots.keys()) < status.total
-
-
-def _extend_monitor_after_crash(service: pb.Service, slot: Slot, history: SlotHistory) -> None:
-    """Sets `slot.left_seconds` so that a running task must outlast a predecessor that crashed early."""
-    if history.crashed_after_seconds and is_running(slot.task):
-        required_seconds = history.crashed_after_seconds + max(monitor_of(service), 2 * REQUEUE_SECONDS)
-        slot.left_seconds = max(0.0, required_seconds - slot.running_seconds)
 
 
 def _has_failed_with_log(task: pb.Task) -> bool:

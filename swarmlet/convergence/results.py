@@ -42,9 +42,9 @@ class Slot:
     """Whether the task has completed, or runs, is healthy and has not failed before."""
     is_settled: bool = False
     is_looping: bool = False
-    """Whether the task only runs between two crashes, as those before it did. `ServiceWatch` sets it."""
+    """Whether two tasks in a row have ended too early, and the running one has not outlasted them."""
     is_between_runs: bool = False
-    """Whether the last task has done its work and exited with 0, and another follows. Set likewise."""
+    """Whether the last task has done its work and exited with 0, and another follows."""
     trouble: str = ""
     """Why the task does not run, unless it is only about to start."""
     running_seconds: float = 0

@@ -7,10 +7,8 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.convergence.results import Slot
-from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks, slot_order
-
-CRASH_LOOP_SECONDS = 30.0
-"""After a crash within this time, the slot's next task must run for longer than the crashed one did."""
+from swarmlet.rules.tasks.crash_loops import early_exits
+from swarmlet.rules.tasks.slot_tasks import SlotTasks
 
 
 @dataclass
@@ -26,45 +24,31 @@ class SlotHistory:
     """Unlike `troubled_since`, this is not reset by a task that runs well for a while."""
     steady_task_id: str = ""
     """The last task that was seen running beyond the monitor time."""
-    steady_seconds: float = 0
     has_recycled: bool = False
-    """Whether a steady task has exited with 0, and the next one has become steady too."""
+    """Whether a task has become steady after its predecessor exited with 0.
+
+    Queue workers exit after a number of jobs. Several of them may never be steady at the same time.
+    """
     crashed_after_seconds: float = 0
-    """How long the last steady task had run when it crashed."""
+    """How long the last steady task had run, if it crashed early during this wait."""
     forgiven: set[str] = field(default_factory=set)
     """The ids of the tasks that failed before a later task was steady."""
 
-    def unresolved_failures(self, slot_tasks: SlotTasks) -> list[pb.Task]:
-        """Returns the slot's failed tasks, except those after which another task has run well."""
-        # Ignore failures older than a task that ran until it was shut down, for example to move a volume.
-        stopped = [
-            slot_order(task)
-            for task in slot_tasks.tasks
-            if task.HasField("running_since") and task.status.state == pb.TASK_STATE_SHUTDOWN
-        ]
-        recent = (task for task in slot_tasks.failures if not stopped or slot_order(task) > max(stopped))
-        return [task for task in recent if task.id not in self.forgiven]
-
-    def is_recycling(self, slot: Slot, failed: list[pb.Task]) -> bool:
-        """Whether the slot is only restarting after a clean exit, from which it has recovered before.
-
-        Queue workers exit after a number of jobs. Several of them may never be steady at the same time.
-        """
-        is_restarted = slot.phase is not Phase.GIVEN_UP and not slot.task.status.err
-        return self.has_recycled and is_restarted and self._is_clean_exit(failed)
-
-    def record_crash(self, failed: list[pb.Task]) -> None:
-        """Records how long the last steady task ran, if it failed within CRASH_LOOP_SECONDS."""
-        ran_briefly = self.steady_seconds < CRASH_LOOP_SECONDS
-        has_ended = any(task.id == self.steady_task_id for task in failed)
-        if ran_briefly and has_ended and not self._is_clean_exit(failed):
-            self.crashed_after_seconds = self.steady_seconds
+    def record_failures(self, slot_tasks: SlotTasks, monitor_seconds: float) -> list[pb.Task]:
+        """Notes an early crash, and returns the failed tasks after which no other has run well."""
+        past_ids = self.forgiven | slot_tasks.overcome
+        failed = [task for task in slot_tasks.failures if task.id not in past_ids]
+        for seconds in early_exits(
+            (task for task in failed if task.id == self.steady_task_id), monitor_seconds
+        ):
+            self.crashed_after_seconds = seconds
+        return failed
 
     def record_steady(self, slot: Slot, failed: list[pb.Task]) -> None:
         """Records that the slot's task has completed or run stably, so the `failed` tasks no longer count."""
-        self.has_recycled |= self._is_clean_exit(failed)
+        self.has_recycled |= slot.is_between_runs
         self.forgiven.update(task.id for task in failed)
-        self.steady_task_id, self.steady_seconds = slot.task.id, slot.running_seconds
+        self.steady_task_id = slot.task.id
 
     def record_trouble(self, now: float, *, is_troubled: bool, is_failing: bool) -> None:
         """Starts the slot's wait timeout if it has an error or is too slow (`is_troubled`); else clears it.
@@ -87,8 +71,3 @@ class SlotHistory:
             return False
         self.best_rank, self.best_since = rank, now
         return True
-
-    def _is_clean_exit(self, failed: list[pb.Task]) -> bool:
-        """Whether the only failure is that the last steady task has exited with 0."""
-        ends = [(task.id, task.status.state) for task in failed]
-        return ends == [(self.steady_task_id, pb.TASK_STATE_COMPLETE)]

@@ -22,6 +22,7 @@ from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.data.volumes import volume_names
 from swarmlet.rules.services.dependencies import awaited_service_of
+from swarmlet.rules.tasks.crash_loops import early_exits
 from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks, is_lost
 from swarmlet.rules.tasks.task_errors import never_started, was_interrupted
 
@@ -214,14 +215,13 @@ def _is_completed(slot: SlotTasks, now: float) -> bool:
 
 def _is_between_crashes(slot: SlotTasks, failures: Iterable[pb.Task], now: float) -> bool:
     """Whether the slot runs again after repeated crashes, but not yet for longer than the last time."""
-    ran = (task for task in failures if task.HasField("running_since") and not was_interrupted(task))
-    crashes = [task for task in ran if now - since_of(task) < FAILURE_SECONDS]
-    if slot.phase is not Phase.RUNNING or len(crashes) < 2:
+    lifetimes = early_exits(
+        (task for task in failures if now - since_of(task) < FAILURE_SECONDS), 0, math.inf
+    )
+    if slot.phase is not Phase.RUNNING or len(lifetimes) < 2:
         return False
-    last = max(crashes, key=since_of)
-    lasted = since_of(last) - seconds(last.running_since)
     started_at = min(map(since_of, filter(is_running, slot.tasks)), default=0)
-    return now - started_at < lasted + RECOVERY_SECONDS
+    return now - started_at < lifetimes[-1] + RECOVERY_SECONDS
 
 
 def _past_failures(slot: SlotTasks) -> set[str]:
@@ -231,10 +231,7 @@ def _past_failures(slot: SlotTasks) -> set[str]:
     enough that a later one has served.
     """
     last_served = max((index for index, task in enumerate(slot.tasks) if has_been_ready(task)), default=0)
-    interrupted = {task.id for task in slot.tasks[:last_served] if was_interrupted(task)}
-    stopped = (task for task in slot.tasks if task.status.state == pb.TASK_STATE_SHUTDOWN)
-    recovered_at = max((seconds(task.running_since) for task in stopped if has_been_ready(task)), default=0)
-    return interrupted | {task.id for task in slot.failures if since_of(task) < recovered_at}
+    return slot.overcome | {task.id for task in slot.tasks[:last_served] if was_interrupted(task)}
 
 
 def _note_outage(health: Health, slot: SlotTasks) -> None:

@@ -16,7 +16,9 @@ from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.services.budget import describe_wait
 from swarmlet.rules.tasks.slot_tasks import (
+    Phase,
     SlotTasks,
+    awaited_phase,
     group_slots,
     has_failed,
     is_awaited,
@@ -144,10 +146,9 @@ class DrainProgress:
             if task is None or self._failure(slot):
                 continue
             wait = wait_of(task, {}, lambda _: "")
-            is_blocked = bool(task.status.err or task.awaited_service)
             if wait is not None and (wait.remedy or task.status.wait_reason):
                 self._report([wait.sentence(task.name)])
-            if not is_blocked and not task.HasField("start_after"):
+            if awaited_phase(task) is Phase.STARTING and not task.HasField("start_after"):
                 starting.append(task)
         return starting
 

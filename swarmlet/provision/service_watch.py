@@ -7,27 +7,18 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import ended_at, is_ready, is_running, is_terminal
+from swarmlet.api.taskstate import is_ready
 from swarmlet.client.client import Client
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal, monitor_of
 from swarmlet.convergence.results import ConvergenceStatus, Slot
-from swarmlet.convergence.slot_history import CRASH_LOOP_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.tasks.slot_tasks import (
-    Phase,
-    ended_by_itself,
-    group_slots,
-    has_failed,
-    lifetime_seconds,
-    slot_of,
-    slot_order,
-)
-from swarmlet.rules.tasks.task_errors import format_failures, was_interrupted
+from swarmlet.rules.tasks.slot_tasks import Phase, ended_by_itself
+from swarmlet.rules.tasks.task_errors import format_failures
 
 
 class ServiceWatch:
@@ -68,12 +59,7 @@ class ServiceWatch:
         convergence.take(pb.WatchEvent(object=pb.StoreObject(service=service)))
         for task in tasks:
             convergence.take(pb.WatchEvent(object=pb.StoreObject(task=task)))
-        status = convergence.replicas(time.monotonic())
-        for slot_tasks in group_slots(tasks):
-            if (slot := status.slots.get(slot_of(slot_tasks.last))) is not None:
-                slot.is_looping = _is_looping(slot, slot_tasks.tasks, monitor_of(service))
-                slot.is_between_runs = _is_between_runs(slot, slot_tasks.tasks, monitor_of(service))
-        return status
+        return convergence.replicas(time.monotonic())
 
 
 def unstable_slots(status: ConvergenceStatus) -> dict[str, Slot]:
@@ -90,41 +76,3 @@ def lacks_tasks(status: ConvergenceStatus) -> bool:
     """Whether a replica does not serve at this moment, or only between two crashes."""
     serving = (slot for slot in status.slots.values() if slot.is_up or is_ready(slot.task))
     return sum(not slot.is_looping for slot in serving) < status.total
-
-
-def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) -> bool:
-    """Whether two tasks in a row failed too soon for a wait to accept, and this one has not outlasted them.
-
-    A task that was stopped or interrupted that soon proves nothing.
-    """
-    lifetimes: list[float] = []
-    ended_tasks = (
-        task for task in tasks if is_terminal(task.status.state) and task.HasField("running_since")
-    )
-    for task in sorted(ended_tasks, key=slot_order):
-        seconds = lifetime_seconds(task, ended_at(task))
-        is_clean = task.status.state == pb.TASK_STATE_COMPLETE
-        if seconds >= max(monitor_seconds, 0 if is_clean else CRASH_LOOP_SECONDS):
-            lifetimes.clear()
-        elif _has_ended_by_itself(task):
-            lifetimes.append(seconds)
-    if len(lifetimes) < 2 or not is_running(slot.task):
-        return False
-    return slot.running_seconds < max(lifetimes) + monitor_seconds
-
-
-def _is_between_runs(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) -> bool:
-    """Whether the last task to end by itself exited with 0 after the monitor time, and another follows."""
-    last = max(filter(_has_ended_by_itself, tasks), key=slot_order, default=pb.Task())
-    if last.status.state != pb.TASK_STATE_COMPLETE:
-        return False
-    is_restarted = slot.phase is not Phase.GIVEN_UP and not slot.task.status.err
-    return (
-        is_restarted
-        and last.HasField("running_since")
-        and lifetime_seconds(last, ended_at(last)) >= monitor_seconds
-    )
-
-
-def _has_ended_by_itself(task: pb.Task) -> bool:
-    return has_failed(task) and not was_interrupted(task)

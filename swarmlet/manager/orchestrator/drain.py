@@ -14,6 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
+from functools import partial
 from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -23,9 +24,9 @@ from swarmlet.api.taskstate import is_desired, is_occupying, is_ready, is_runnin
 from swarmlet.manager.orchestrator.dependencies import all_needed_by
 from swarmlet.manager.orchestrator.replacement import LEAVE_WAIT_MAX
 from swarmlet.manager.orchestrator.tasks import awaits_turn, has_elapsed, is_drained
-from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.manager.reconcile import Key, ReconcilePlan, edit, patch
 from swarmlet.rules.nodes.departure import EVACUATE_SECONDS, is_shutting_down, takes_tasks
-from swarmlet.rules.tasks.slot_tasks import grace_of, is_awaited, slot_order, waits_for_node
+from swarmlet.rules.tasks.slot_tasks import Phase, awaited_phase, grace_of, is_awaited, slot_order
 from swarmlet.rules.tasks.waits import is_stopping, waits_for_busy_node
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
@@ -79,8 +80,9 @@ class Drainer:
         plan = ReconcilePlan()
         match key:
             case ("node", str(node_id)):
-                tasks = view.tasks.find("node", node_id)
-                plan.edits += (_cancel(task.id) for task in tasks if _is_cancelled(view, task))
+                is_cancelled = partial(_is_cancelled, view)
+                cancelled = filter(is_cancelled, view.tasks.find("node", node_id))
+                plan.edits += (patch(task, is_cancelled, drain=None) for task in cancelled)
                 if self._watched or _is_draining(view.nodes.get(node_id) or pb.Node()):
                     plan.others.append(KEY)
             case _:
@@ -302,8 +304,7 @@ def _is_draining(node: pb.Node) -> bool:
 
 
 def _is_blocked(new: pb.Task) -> bool:
-    """Whether a successor waits for a node or for a dependency."""
-    return waits_for_node(new) or bool(new.awaited_service)
+    return awaited_phase(new) is Phase.BLOCKED
 
 
 def _has_to_leave(view: Tables, task: pb.Task) -> bool:
@@ -322,12 +323,3 @@ def _merge(tx: Transaction, task_id: str, drain: pb.TaskDrain) -> None:
     if task is not None and is_running(task) and _has_to_leave(tx.view, task):
         with tx.edit(task) as changed:
             changed.drain.MergeFrom(drain)
-
-
-@edit
-def _cancel(tx: Transaction, task_id: str) -> None:
-    """Clears the task's drain state, so that a later drain schedules its move anew."""
-    task = tx.get(pb.Task, task_id)
-    if task is not None and _is_cancelled(tx.view, task):
-        with tx.edit(task) as changed:
-            changed.ClearField("drain")

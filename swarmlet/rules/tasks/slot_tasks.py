@@ -19,6 +19,7 @@ from swarmlet.api.taskstate import (
     has_completed,
     has_run,
     is_desired,
+    is_desired_ready,
     is_desired_up,
     is_periodic,
     is_periodic_run,
@@ -39,13 +40,15 @@ Predicate = Callable[[pb.Task], bool]
 class Phase(Enum):
     """The state of a slot, derived from its tasks."""
 
+    STARTING = auto()
+    """Its task is on its way, or is about to be created."""
     RUNNING = auto()
     DONE = auto()
     """Its task has succeeded, and nothing is to follow it, or not before `SlotTasks.next_run`."""
-    WAITING = auto()
-    """Its task is wanted, and does not run yet."""
-    EMPTY = auto()
-    """Its task has ended or should stop, and has no successor yet."""
+    DELAYED = auto()
+    """Its task waits until `Task.start_after`, for its restart delay."""
+    BLOCKED = auto()
+    """Its task waits for a node, an address or a dependency, which may never come."""
     GIVEN_UP = auto()
     """Its task has failed or was stopped, and the restart policy allows no further task."""
 
@@ -104,23 +107,22 @@ class SlotTasks:
         kept = [task for task in self.tasks if task.desired_state != pb.TASK_STATE_REMOVE] or self.tasks
         kept = sorted(kept, key=slot_order)
         completed, desired = list(filter(has_completed, kept)), list(filter(is_desired, kept))
-        is_resting = all(task.desired_state == pb.TASK_STATE_READY for task in desired)
-        if is_resting and self._last_run and self.next_run:
+        if all(map(is_desired_ready, desired)) and self._last_run and self.next_run:
             # The next task only waits for its restart delay, so the last run represents the slot.
             return self._last_run
         return max(reversed(completed or desired), key=lambda task: task.status.state, default=kept[-1])
 
     @cached_property
     def phase(self) -> Phase:
-        """The slot's state: RUNNING, DONE, WAITING to start, GIVEN_UP by the restart policy, or EMPTY."""
+        """What the slot is doing. `waits.wait_of` gives the reason why its task does not run yet."""
         if is_running(self.task):
             return Phase.RUNNING
         if is_done(self.task) or (self.next_run and not self._last_run):
             return Phase.DONE
         if is_awaited(self.task):
-            return Phase.WAITING
+            return awaited_phase(self.task)
         has_ended = is_terminal(self.task.status.state)
-        return Phase.GIVEN_UP if has_ended and is_given_up(self.tasks) else Phase.EMPTY
+        return Phase.GIVEN_UP if has_ended and is_given_up(self.tasks) else Phase.STARTING
 
     @cached_property
     def awaited(self) -> pb.Task | None:
@@ -131,6 +133,13 @@ class SlotTasks:
     def failures(self) -> list[pb.Task]:
         """The slot's tasks that failed, were rejected, or exited with 0 although they should keep running."""
         return list(filter(has_failed, self.tasks))
+
+    @cached_property
+    def overcome(self) -> set[str]:
+        """The ids of the failed tasks after which another has served until it was stopped, as by a drain."""
+        stopped = (task for task in self.tasks if task.status.state == pb.TASK_STATE_SHUTDOWN)
+        recovery = max(map(slot_order, filter(has_been_ready, stopped)), default=None)
+        return {task.id for task in self.failures if recovery and slot_order(task) < recovery}
 
     @cached_property
     def errors(self) -> list[pb.Task]:
@@ -259,6 +268,13 @@ def successors_of(task: pb.Task, slot: Iterable[pb.Task]) -> list[pb.Task]:
 def is_awaited(task: pb.Task) -> bool:
     """Whether the task is wanted, and has not been ready yet."""
     return is_desired(task) and is_starting(task)
+
+
+def awaited_phase(task: pb.Task) -> Phase:
+    """Returns whether a task that `is_awaited` is BLOCKED, DELAYED or STARTING."""
+    if waits_for_node(task) or (is_desired_ready(task) and task.awaited_service):
+        return Phase.BLOCKED
+    return Phase.DELAYED if is_desired_ready(task) and task.HasField("start_after") else Phase.STARTING
 
 
 def waits_for_node(task: pb.Task) -> bool:

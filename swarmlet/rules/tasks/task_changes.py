@@ -99,7 +99,7 @@ def has_exited(service: pb.Service, tasks: Iterable[pb.Task]) -> bool:
     """Whether all of the service's tasks have completed or failed, and none is restarted or repeated."""
     slots = _slots_of_run(service, tasks)
     # A global service has only past tasks on a node that it has left.
-    slots = [slot for slot in slots if slot.number or slot.is_taken or slot.phase is not Phase.EMPTY] or slots
+    slots = [slot for slot in slots if slot.number or slot.is_taken or slot.phase is Phase.DONE] or slots
     have_ended = all(slot.phase in (Phase.DONE, Phase.GIVEN_UP) and not slot.next_run for slot in slots)
     return have_ended and schedule_of(service.spec.mode) is None
 

@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import awaits_ports, in_state_since, is_desired_up, is_occupying
 from swarmlet.rules.services.dependencies import awaited_service_of
 from swarmlet.rules.tasks.closed_ports import advise_no_check
-from swarmlet.rules.tasks.slot_tasks import Key, is_awaited, slot_of
+from swarmlet.rules.tasks.slot_tasks import Key, Phase, awaited_phase, is_awaited, slot_of
 
 NO_NODE_SECONDS = 30.0
 """After this time without a node that can run it, an update's new task has failed."""
@@ -96,7 +96,6 @@ def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -
         return Wait(f"waits for service {dependency}, which it depends on", host)
     if task.takes_place_of:
         return Wait("starts when the old task has stopped", host, is_routine=True)
-    is_delayed = task.desired_state == pb.TASK_STATE_READY and task.HasField("start_after")
-    return Wait(
-        "starts after its restart delay" if is_delayed else "is about to start", host, is_routine=True
-    )
+    if awaited_phase(task) is Phase.DELAYED:
+        return Wait("starts after its restart delay", host, is_routine=True)
+    return Wait("is about to start", host, is_routine=True)
