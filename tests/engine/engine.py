@@ -27,6 +27,7 @@ REGISTRY = f"127.0.0.1:{_UNANSWERED.getsockname()[1]}"
 IMAGE = f"{REGISTRY}/swarmlet-test:1"
 REMAPPED_ROOT = 231072
 _WITH_RANGES = 'mount --bind "$0" /etc/subuid && mount --bind "$0" /etc/subgid && exec "$@"'
+_WITH_PROGRAMS = 'mount --bind -o ro "$0/usr" /usr && exec "$@"'
 _START_TIMEOUT_SECONDS = 60
 _STOP_TIMEOUT_SECONDS = 30
 _APPLETS = (
@@ -57,12 +58,18 @@ class EngineMissing(Exception):
 class PrivateEngine:
     """dockerd with all of its state in one directory, and a bridge of its own."""
 
-    def __init__(self, directory: Path) -> None:
-        """`directory` has a short path, as a socket's path has at most 107 characters."""
+    def __init__(self, directory: Path, root: Path | None = None) -> None:
+        """`directory` has a short path, as a socket's path has at most 107 characters.
+
+        With the `root` of another Debian, the engine has that one's programs and the classic image store.
+        Its bridge and subnet differ from those of the machine's programs, so that both can run at once.
+        """
+        number = os.getpid() + (128 if root else 0)
+        self._launcher = ["unshare", "--mount", "sh", "-c", _WITH_PROGRAMS, str(root)] if root else []
         self.directory = directory
         self.url = f"unix://{directory / 'docker.sock'}"
-        self._bridge = f"swltest{os.getpid() % 100_000}"
-        self._subnet = f"10.213.{os.getpid() % 256}.1/24"
+        self._bridge = f"swl{'root' if root else 'test'}{number % 100_000}"
+        self._subnet = f"10.213.{number % 256}.1/24"
         self._cgroup_parent = self._bridge
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -77,6 +84,8 @@ class PrivateEngine:
         _ip("link", "set", self._bridge, "up")
         (self.directory / "docker.pid").unlink(missing_ok=True)
         config: dict[str, object] = {"live-restore": live_restore}
+        if self._launcher:
+            config["features"] = {"containerd-snapshotter": False}
         as_whom: list[str] = []
         if remaps_users:
             self.directory.chmod(0o711)  # containers' users must be able to pass
@@ -90,6 +99,7 @@ class PrivateEngine:
             self._process = subprocess.Popen(
                 [
                     *as_whom,
+                    *self._launcher,
                     "dockerd",
                     f"--config-file={self.directory / 'daemon.json'}",
                     f"--data-root={self.directory / 'data'}",
@@ -184,14 +194,14 @@ class PrivateEngine:
 
 
 @contextlib.contextmanager
-def start_engine(directory: Path) -> Iterator[PrivateEngine]:
+def start_engine(directory: Path, root: Path | None = None) -> Iterator[PrivateEngine]:
     """A private engine that is gone when the context ends. Raises EngineMissing with the reason."""
     if os.getuid() != 0:
         raise EngineMissing("no engine answers at the default socket, and starting one needs root")
     for program in ("dockerd", "containerd", "ip"):
         if shutil.which(program) is None:
             raise EngineMissing(f"no engine answers at the default socket, and {program} is not installed")
-    engine = PrivateEngine(directory)
+    engine = PrivateEngine(directory, root)
     try:
         engine.start()
         yield engine

@@ -1,21 +1,27 @@
-"""What the runtime relies on in the engine's API. Each test runs on the fake engine and on a real one."""
+"""What the runtime relies on in the engine's API. Each test runs on the fake engine and on real ones."""
 
 import asyncio
+import tempfile
 import threading
 import uuid
-from contextlib import contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
 from docker import APIClient
 
+from swarmlet.runtime.docker.api.client import raise_for_message
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
-from tests.engine.engine import FREE_SUBNET, IMAGE
+from tests import debians
+from tests.engine.engine import FREE_SUBNET, IMAGE, EngineMissing, make_image, start_engine
+from tests.engine.held_registry import held_registry
+from tests.fake_engine.layers import Layer
 from tests.fake_engine.transport import URL, fake_transport
 from tests.mockengine import mock_engine
 
 PLUGINS = Path("/run/docker/plugins")
+REAL, NEWEST = (pytest.param(name, marks=pytest.mark.engine) for name in ("real", "newest"))
 
 
 class Subject(Engine):
@@ -61,9 +67,25 @@ async def status_of(request):
     return refused.value.status
 
 
-@pytest.fixture(params=["fake", pytest.param("real", marks=pytest.mark.engine)])
+@pytest.fixture(scope="module")
+def newest_url():
+    """The URL of the newest engine, with the classic image store."""
+    root = debians.ROOTS / debians.CURRENT
+    if not root.exists():
+        pytest.skip(f"there is no {root}; `tools/debian_root.sh {root.name}` makes it")
+    try:
+        with start_engine(Path(tempfile.mkdtemp(prefix="swl-")), root) as engine:
+            make_image(engine.url)
+            yield engine.url
+    except EngineMissing as reason:
+        pytest.skip(str(reason))
+
+
+@pytest.fixture(params=["fake", REAL, NEWEST])
 def url(request):
-    return URL if request.param == "fake" else request.getfixturevalue("engine_url")
+    if request.param == "fake":
+        return URL
+    return request.getfixturevalue("engine_url" if request.param == "real" else "newest_url")
 
 
 @pytest.fixture
@@ -158,18 +180,25 @@ async def test_an_ended_container_is_unhealthy_without_an_event(engine):
 
 @contextmanager
 def slow_volume_driver(name):
-    """Serves a volume driver that holds up creations during the block, and then fails them."""
+    """Serves a volume driver that holds up creations during the block, and then fails them.
+
+    Yields an event that is set by the first creation.
+    """
     PLUGINS.mkdir(parents=True, exist_ok=True)
-    may_fail = threading.Event()
+    has_begun, may_fail = threading.Event(), threading.Event()
+
+    def create(request):
+        has_begun.set()
+        may_fail.wait(60)
+        request.say(200, {"Err": "full"})
+
     with mock_engine(PLUGINS / f"{name}.sock") as plugin:
         plugin.answers["POST /Plugin.Activate"] = lambda request: request.say(
             200, {"Implements": ["VolumeDriver"]}
         )
-        plugin.answers["POST /VolumeDriver.Create"] = lambda request: (
-            may_fail.wait(60) and request.say(200, {"Err": "full"})
-        )
+        plugin.answers["POST /VolumeDriver.Create"] = create
         try:
-            yield
+            yield has_begun
         finally:
             may_fail.set()
             (PLUGINS / f"{name}.sock").unlink()
@@ -179,14 +208,88 @@ async def test_a_name_is_reserved_before_its_container_can_be_inspected(engine):
     mounts = [{"Type": "volume", "Target": "/data", "VolumeOptions": {"DriverConfig": {"Name": engine.name}}}]
     if engine.fake:
         engine.fake.creation_seconds = 0.2
-    with nullcontext() if engine.fake else slow_volume_driver(engine.name):
+    with nullcontext() if engine.fake else slow_volume_driver(engine.name) as has_begun:
         creations = [asyncio.create_task(engine.create({"Mounts": mounts})) for _ in range(2)]
 
         (refused,), _ = await asyncio.wait(creations, return_when=asyncio.FIRST_COMPLETED)
+        # An engine that has not found the driver yet would search for it for 15 s after the block.
+        assert engine.fake or await asyncio.to_thread(has_begun.wait, 30)
 
         assert refused.exception().status == 409 and "already in use" in str(refused.exception())
         assert await engine.inspect(engine.name) is None
     await asyncio.gather(*creations, return_exceptions=True)
+
+
+class Pull:
+    """A running pull that records its progress messages."""
+
+    def __init__(self, engine, image, tasks):
+        self._messages, self._received = [], asyncio.Event()
+        loop = asyncio.get_running_loop()
+
+        def read(client):
+            for message in client.pull(image, auth_config={}, stream=True, decode=True):
+                raise_for_message(message)
+                self._messages.append(message)
+                loop.call_soon_threadsafe(self._received.set)
+
+        self.task = tasks.create_task(engine.call(read))
+
+    def statuses(self, layer):
+        return [message["status"] for message in self._messages if message.get("id") == layer.id]
+
+    async def until(self, layer, status):
+        while status not in self.statuses(layer):
+            self._received.clear()
+            await self._received.wait()
+
+
+@asynccontextmanager
+async def pulls_in_line(engine, held_layers, queued_layer):
+    """Yields a pull that is downloading `held_layers`, and a later one that has reported "Waiting"."""
+    layers_by_tag = {"large": held_layers, "small": [queued_layer]}
+    if engine.fake:
+        engine.fake.new_layers = {f"app:{tag}": layers for tag, layers in layers_by_tag.items()}
+    registry = nullcontext("app") if engine.fake else held_registry(layers_by_tag)
+    async with registry as repository, asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        large = Pull(engine, f"{repository}:large", tasks)
+        for layer in held_layers:
+            await layer.requested.wait()
+        small = Pull(engine, f"{repository}:small", tasks)
+        await small.until(queued_layer, "Waiting")
+        yield large, small
+
+
+# The machine's engine may have containerd's image store, which has no queue in Engine 28.
+with_classic_store = pytest.mark.parametrize("url", ["fake", NEWEST], indirect=True)
+
+
+@with_classic_store
+async def test_pulls_share_three_downloads_and_a_queued_layer_says_waiting_only_once(engine):
+    held_layers, queued_layer = [Layer(), Layer(), Layer()], Layer()
+    async with pulls_in_line(engine, held_layers, queued_layer) as (large, small):
+        for layer in held_layers:
+            layer.send_chunk()
+            await large.until(layer, "Downloading")
+        assert not queued_layer.requested.is_set()
+
+        held_layers[0].release()
+        queued_layer.release()
+        await small.task
+
+        assert small.statuses(queued_layer)[:3] == ["Pulling fs layer", "Waiting", "Downloading"]
+        for layer in held_layers[1:]:
+            layer.release()
+
+
+@with_classic_store
+async def test_a_cancelled_pull_frees_its_downloads(engine):
+    queued_layer = Layer()
+    async with pulls_in_line(engine, [Layer(), Layer(), Layer()], queued_layer) as (large, small):
+        large.task.cancel()
+        queued_layer.release()
+
+        await small.until(queued_layer, "Download complete")
 
 
 async def test_a_container_does_not_start_without_the_source_of_its_mount(engine, tmp_path):

@@ -20,6 +20,8 @@ INFO = {
     "LiveRestoreEnabled": True,
     "Plugins": {"Volume": ["local"], "Network": ["bridge", "overlay"], "Log": ["json-file"]},
 }
+DOWNLOADS_MAX = 3
+"""Shared by all pulls, as in the classic image store. Engine 28 has no such queue with containerd's."""
 _NO_PID = 2**22 + 1
 """Above the kernel's limit, so that no real process is touched."""
 _NEVER = "0001-01-01T00:00:00Z"
@@ -68,6 +70,11 @@ class FakeEngine:
         self.streams = {}
         """The filters of each queue of events. None in a queue ends its stream."""
         self.image_config = {}
+        self.new_layers = {}
+        """The layers that the next pull of each image downloads."""
+        self._downloads = asyncio.Semaphore(DOWNLOADS_MAX)
+        self._pulls = {}
+        """The task that fills each queue of progress messages."""
         self.damaged = set()
         """The ids of containers that cannot be inspected."""
         self.away_until = 0.0
@@ -111,8 +118,14 @@ class FakeEngine:
             container["State"]["Health"] = {"Status": status}
             self._emit(container, f"health_status: {status}")
 
+    def disconnect(self, stream):
+        """Ends a queue of events, or the pull that it reports on, because the client has gone."""
+        self.streams.pop(stream, None)
+        if pull := self._pulls.pop(stream, None):
+            pull.cancel()
+
     async def serve(self, request):
-        """Returns the response's body, or a queue of events. Raises Refusal."""
+        """Returns the response's body, or a queue of events or progress messages. Raises Refusal."""
         filters = request.query.get("filters", {})
         match request.method, *request.path.strip("/").split("/"):
             case "GET", "_ping" | "version":
@@ -126,7 +139,7 @@ class FakeEngine:
             case "GET", "images", *_, "json":
                 return {"Id": IMAGE_ID, "Config": self.image_config}
             case "POST", "images", "create":
-                return {"status": "Image is up to date"}
+                return self._pull(f"{request.query.get('fromImage')}:{request.query.get('tag')}")
             case "GET", "events":
                 return self._events(filters, is_past="until" in request.query)
             case "GET", "containers", "json":
@@ -156,6 +169,32 @@ class FakeEngine:
         if name not in self.networks:
             raise Refusal(404, f"network {name} not found")
         return self.networks[name]
+
+    def _pull(self, image):
+        """Reports only the downloads, and continues through a restart, unlike a real engine."""
+        if image not in self.new_layers:
+            return {"status": "Image is up to date"}
+        messages = asyncio.Queue()
+
+        async def download_all(layers):
+            await asyncio.gather(*(self._download(layer, messages.put_nowait) for layer in layers))
+            messages.put_nowait(None)
+
+        self._pulls[messages] = asyncio.create_task(download_all(self.new_layers.pop(image)))
+        return messages
+
+    async def _download(self, layer, report):
+        report({"id": layer.id, "status": "Pulling fs layer"})
+        if self._downloads.locked():
+            report({"id": layer.id, "status": "Waiting"})
+        async with self._downloads:
+            received_bytes = 0
+            async for chunk in layer.download():
+                received_bytes += len(chunk)
+                report(
+                    {"id": layer.id, "status": "Downloading", "progressDetail": {"current": received_bytes}}
+                )
+        report({"id": layer.id, "status": "Download complete"})
 
     async def _create_slowly(self, name, config):
         """Continues if the client disconnects."""

@@ -41,7 +41,19 @@ class Transport:
                         return function(client)
                     except _Pending as pending:
                         request = pending.args[0]
-                    responses.append(await self._exchange(request, timeout_seconds))
+                    status, body = await self._exchange(request, timeout_seconds)
+                    if isinstance(body, asyncio.Queue):
+                        return await self._follow(body, client, function, timeout_seconds)
+                    responses.append((status, body))
+
+    async def _follow(self, stream, client, function, timeout_seconds):
+        """Runs a function that only reads a stream, once for each message, so that it sees each on time."""
+        try:
+            while message := await asyncio.wait_for(stream.get(), timeout_seconds):
+                client.responses = [(200, json.dumps(message))]
+                function(client)
+        finally:
+            self.engine.disconnect(stream)
 
     @asynccontextmanager
     async def request(self, method, target, *, data=None, seconds_max=None):
@@ -61,7 +73,7 @@ class Transport:
                 status=status, ok=status < 400, headers={}, read=read, text=read, content=content
             )
         finally:
-            self.engine.streams.pop(body, None)
+            self.engine.disconnect(body)
 
     async def close(self):
         pass

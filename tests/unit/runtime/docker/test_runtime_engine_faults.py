@@ -12,9 +12,11 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotLeader
 from swarmlet.node import stopping
 from swarmlet.runtime.docker.api.engine import CALLS_MAX
+from swarmlet.runtime.docker.images.pulls import STALL_TIMEOUT_SECONDS
 from swarmlet.runtime.docker.volumes import unnamed_volumes
 from tests.builders import a_network
-from tests.fake_engine.engine import Refusal, Request
+from tests.fake_engine.engine import DOWNLOADS_MAX, Refusal, Request
+from tests.fake_engine.layers import Layer
 from tests.fake_engine.node import SECRETS, node, on_a_node
 
 __all__ = ["node"]
@@ -286,6 +288,25 @@ async def test_a_slow_container_creation_that_spans_a_daemon_restart_leaves_noth
 
     assert len(node.programs(task)) == 1
     assert not node.leftovers()
+
+
+@on_a_node
+async def test_a_pull_that_waits_for_other_downloads_is_not_abandoned(node):
+    slow_layers, new_layer = [Layer() for _ in range(DOWNLOADS_MAX)], Layer()
+    node.engine.new_layers = {"large:1": slow_layers, "app:1": [new_layer]}
+    new_layer.release()
+    node.add("large", image="large:1")
+    assert await node.until(slow_layers[-1].requested.is_set)
+
+    task = node.add()
+    for _ in range(6):
+        slow_layers[0].send_chunk()
+        await node.sleep(STALL_TIMEOUT_SECONDS / 2)
+
+    assert not node.programs(task), "the old build runs"
+    slow_layers[0].release()
+    assert await node.until(lambda: node.state(task) == RUNNING)
+    assert new_layer.requested.is_set()
 
 
 @on_a_node
