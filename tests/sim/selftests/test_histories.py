@@ -12,6 +12,7 @@ from tests.sim.harness.runs.shrink import Shrinking
 
 CREATE = ("create", {"tool": "compose", "replicas": 3})
 EXIT = ("end_container", {"exit_code": 0})
+ROLLBACK = ("rollback_stack", {"steps": 1, "force": False})
 
 
 def choose(name):
@@ -43,8 +44,16 @@ FAULTS = {
         "bad release costs one batch",
     ),
     mutants.rollbacks_to_the_first_revision: (
-        history_of(CREATE, release("ok"), release("ok"), ("rollback_stack", {"steps": 1, "force": False})),
+        history_of(CREATE, release("ok"), release("ok"), ROLLBACK),
         "rollback reaches its target or is refused",
+    ),
+    mutants.rollbacks_that_let_migrations_retry: (
+        history_of(choose("api"), choose("retried_migration"), CREATE, ("break_migration", {}), ROLLBACK),
+        "rollback ends the retries of a failed migration",
+    ),
+    mutants.smoke_tests_that_count_as_deployments: (
+        history_of(CREATE, release("ok"), ("smoke_test", {"quality": "ok"}), ROLLBACK),
+        "command without an obstacle succeeds",
     ),
     mutants.restarts_that_ignore_the_policy: (
         history_of(choose("on_failure"), CREATE, EXIT),

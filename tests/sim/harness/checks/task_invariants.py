@@ -205,9 +205,15 @@ class TaskChecker:
     # ---- what never runs twice
 
     def check_one_writer(self, task: pb.Task, beside: Iterable[pb.Task]) -> None:
-        """Two tasks of a slot never write to one volume, nor do two of a single writer."""
+        """Two tasks of a slot never write to one volume, nor do two of a single writer.
+
+        A release that adds replicas ends a single writer, even if they get its last good revision.
+        """
+        spec = (self._services.get(task.service_id) or pb.Service()).spec
+        is_shared = spec.mode.replicated.replicas > 1 and not spec.task_template.placement.single_writer
         for other in beside:
-            is_single = task.spec.placement.single_writer and other.service_name == task.service_name
+            is_single = task.spec.placement.single_writer and not is_shared
+            is_single &= other.service_name == task.service_name
             is_excluded = not other.one_off and (is_single or slot_of(other) == slot_of(task))
             if is_excluded and facts.written_volumes(task) & facts.written_volumes(other):
                 self._violation(f"a volume has two writers ({name_of(task)}, {name_of(other)})")

@@ -16,7 +16,9 @@ from tests.sim.harness.histories.settings import (
     GOOD,
     MIGRATION,
     PORT,
+    PROXY,
     SECRET,
+    SEED,
     TRAITS,
     Settings,
     is_good,
@@ -32,6 +34,8 @@ EXTRAS = (
     "dependency",
     "migration",
     "global_migration",
+    "retried_migration",
+    "seed",
     "backend",
     "neighbour",
 )
@@ -137,6 +141,9 @@ async def create(operator: HistoryOperator, tool: str, replicas: int) -> None:
         constraints=(LABELLED,) * ("constraint" in choices),
         has_port="port" in choices and not web.is_job,
     )
+    if web.has("uploads"):
+        # Only a service with one replica is the single writer of its volume.
+        web = operator.files["web"] = replace(web, replicas=1)
     if tool == "service":
         line = f"service create WAIT --name web {web.create_flags()} {web.image}"
         await operator.command("update", line, {"web": [web]})
@@ -159,12 +166,14 @@ async def _add_other_services(operator: HistoryOperator) -> None:
         await operator.prepare(f"compose -f {operator.write(dict.fromkeys(files, theirs), {})} -p other up")
         for key, settings in files.items():
             files[key] = replace(settings, networks=_toggled(settings.networks, SHARED_NETWORK))
-    if choices & {"migration", "global_migration"}:
+    if choices & {"migration", "global_migration", "retried_migration"}:
         replicas, mode = (0, "global_job") if "global_migration" in choices else (1, "job")
         operator.needs["api" if "api" in files else "web"] = {MIGRATION}
-        files[MIGRATION] = Settings(
-            operator.build(GOOD), replicas, ("node.hostname==w0",), traits=frozenset([mode])
-        )
+        traits = frozenset([mode, *["on_failure"] * ("retried_migration" in choices)])
+        files[MIGRATION] = Settings(operator.build(GOOD), replicas, ("node.hostname==w0",), traits=traits)
+    if "seed" in choices:
+        operator.needs.setdefault("web", set()).add(SEED)
+        files[SEED] = Settings(operator.build(GOOD), traits=frozenset(["runs_once"]))
 
 
 # ---- releases and other changes
@@ -183,13 +192,32 @@ async def release(operator: HistoryOperator, quality: str, by: str) -> None:
 
 @act(
     _has_files,
-    key=lambda operator: sorted(operator.files.keys() - {operator.main}),
+    key=lambda operator: sorted(operator.files.keys() - {operator.main, SEED, PROXY}),
     quality=QUALITIES,
     main=("", GOOD),
 )
 async def release_other(operator: HistoryOperator, key: str, quality: str, main: str) -> None:
     operator.files[key] = replace(operator.files[key], image=operator.build(quality))
     await operator.change("file", operator.main, **_image(operator, main))
+
+
+@act(lambda operator: SEED in operator.files)
+async def release_seed(operator: HistoryOperator) -> None:
+    await release_other(operator, SEED, GOOD, GOOD)
+
+
+@act(lambda operator: MIGRATION in operator.files)
+async def break_migration(operator: HistoryOperator) -> None:
+    await release_other(operator, MIGRATION, "crash", GOOD)
+
+
+@act(
+    lambda operator: _is_project(operator) and not _main(operator).is_global,
+    quality=("", GOOD, GOOD, "crash"),
+)
+async def add_replica(operator: HistoryOperator, quality: str) -> None:
+    replicas = operator.files[operator.main].replicas + 1
+    await operator.change("file", operator.main, replicas=replicas, **_image(operator, quality))
 
 
 def _is_at_full_strength(operator: HistoryOperator) -> bool:
@@ -215,6 +243,36 @@ async def overtaken_release(operator: HistoryOperator, quality: str) -> None:
     await operator.release_as_colleague(name, aim.image)
     record.overtaken_status = await waiting
     record.at_exit, operator.repeat = operator.look(), None
+
+
+@act(
+    lambda operator: (
+        _is_at_full_strength(operator)
+        and _main(operator).has_port
+        and _main(operator) == operator.files[operator.main]
+    ),
+    quality=(GOOD, "crash"),
+)
+async def add_proxy(operator: HistoryOperator, quality: str) -> None:
+    """A release gives the published port to a new service."""
+    operator.files[PROXY] = Settings(operator.build(quality), has_port=True)
+    await operator.change("file", operator.main, has_port=False)
+
+
+@act(_is_project, recreate=(False, True, True))
+async def deploy_one(operator: HistoryOperator, recreate: bool) -> None:
+    """Deploys the same files again, but only for the main service."""
+    operator.repeat = None
+    await operator.deploy(operator.main, "--force-recreate" * recreate)
+
+
+@act(_is_project, quality=(GOOD, "crash"))
+async def smoke_test(operator: HistoryOperator, quality: str) -> None:
+    """Runs a one-off service of the files, and removes it. That is no deployment."""
+    smoke = Settings(operator.build(quality), traits=frozenset(["runs_once", "profile"]))
+    compose = f"compose -f {operator.write(operator.files | {'smoke': smoke}, operator.needs)} -p {STACK}"
+    await operator.run(f"{compose} up --wait-timeout {WAIT_SECONDS}s smoke")
+    await operator.prepare(f"{compose} down smoke")
 
 
 @act(_has_files)
@@ -389,10 +447,18 @@ async def rollback_stack(operator: HistoryOperator, steps: int, force: bool) -> 
     aims = {
         key: [replace(target, replicas=service.settings.replicas) for target in targets[key]]
         for key, service in operator.services.items()
-        if targets.get(key) and key != MIGRATION
+        if targets.get(key) and key not in (MIGRATION, SEED)
     }
+    operator.record.undone = set(targets)
+    operator.record.may_be_refused = operator.past.may_refuse_rollback(aims, force=force)
     words = f"compose -p {STACK} rollback" if operator.tool == "compose" else f"stack rollback {STACK}"
-    await operator.command("rollback_stack", f"{words} WAIT --steps {steps}" + " --force" * force, aims)
+    line = f"{words} WAIT --steps {steps}" + " --force" * force
+    await operator.command("rollback_stack", line, aims)
+    # An added service that has the port is in the way. The user removes it only if the error says so.
+    removal = f"service rm {operator.name(PROXY)}"
+    if operator.has_failed and f'run "swarmlet {removal}"' in operator.stderr:
+        await operator.prepare(removal)
+        await operator.command("rollback_stack", line, aims | {PROXY: []})
 
 
 # ---- nodes, containers and other users

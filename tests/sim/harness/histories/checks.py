@@ -19,6 +19,8 @@ NO_NODE_SECONDS = 30
 """How long an update looks for a node before it fails. The wait for its rollback begins then."""
 IDLE_SECONDS = 25
 """Longer than a command watches tasks that run, and then their published ports."""
+START_SECONDS = 2
+"""Longer than a command takes to read the tasks, and a failing container to start."""
 Verdicts = Iterator[tuple[bool, str]]
 Check = Callable[[Record], Verdicts]
 CHECKS: list[Check] = []
@@ -148,7 +150,9 @@ def command_without_an_obstacle_succeeds(record: Record) -> Verdicts:
     if not record.kind or record.is_disturbed:
         return
     is_refused = all(old.revision == new.revision for _, old, new in record.lasting())
-    if not (record.is_rollback and is_refused) and not any(_has_obstacle(record, key) for key in record.aims):
+    if record.is_rollback and is_refused and record.may_be_refused:
+        return
+    if not any(_has_obstacle(record, key) for key in record.aims):
         yield not record.status, record.kind
 
 
@@ -163,7 +167,10 @@ def other_services_are_left_alone(record: Record) -> Verdicts:
         elif old.is_settled:
             may_move = not record.kind or record.is_disturbed or old.settings.is_job
             is_kept = may_move or set(old.serving) <= set(new.serving)
-            yield old.settings == new.settings and is_kept, f"{_describe(key, new)}; it was {old.settings}"
+            allowed = [old.settings]
+            if key == MIGRATION and key in record.undone and not old.has_completed:
+                allowed.append(replace(old.settings, replicas=0))
+            yield new.settings in allowed and is_kept, f"{_describe(key, new)}; it was {old.settings}"
 
 
 def _has_obstacle(record: Record, key: str) -> bool:
@@ -402,6 +409,19 @@ def rollback_reaches_its_target_or_is_refused(record: Record) -> Verdicts:
         if record.kind != "rollback_to":
             targets = [_with_kept(target, found, record.kept[key]) for target in targets]
         yield found in targets, f"{key} is {found}, not one of {sorted(set(map(str, targets)))}"
+
+
+@check
+def rollback_ends_the_retries_of_a_failed_migration(record: Record) -> Verdicts:
+    """A migration whose attempt is under way continues, and a global one cannot be scaled to 0."""
+    for key, old, new in record.lasting() if record.has_succeeded else ():
+        if key != MIGRATION or key not in record.undone or old.settings.is_global:
+            continue
+        has_failed = any(run.exit_code and run.image == old.settings.image for run in old.containers)
+        attempts = record.started(new)
+        is_starting = any(run.started_at < record.before.time + START_SECONDS for run in attempts)
+        if has_failed and not (old.running or is_starting):
+            yield not attempts, f"{attempts}"
 
 
 def _with_kept(target: Settings, found: Settings, kept: set[tuple[str, object]]) -> Settings:

@@ -17,7 +17,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying, is_ready
 from tests.sim.harness.histories.containers import Container
 from tests.sim.harness.histories.past import Past
 from tests.sim.harness.histories.records import Record, Service, Snapshot
-from tests.sim.harness.histories.settings import SECRET, Settings
+from tests.sim.harness.histories.settings import SECRET, VOLUME, Settings
 from tests.sim.harness.operators.operator_base import Operator
 from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.sim.harness.world.cluster_world import ClusterWorld, run_in
@@ -46,6 +46,8 @@ class HistoryOperator(Operator):
         self.repeat: Callable[..., Awaitable[None]] | None = None
         """Repeats the last command that changed a service."""
         self.has_failed = False
+        self.stderr = ""
+        """That of the last command."""
         self.numbers = itertools.count(1)
         self._traits: dict[str, frozenset[str]] = {}
         self.begin_record()
@@ -91,7 +93,9 @@ class HistoryOperator(Operator):
     # ---- commands
 
     async def run(self, line: str) -> int:
-        return (await self._run(*shlex.split(line))).status
+        result = await self._run(*shlex.split(line))
+        self.stderr = result.stderr
+        return result.status
 
     async def prepare(self, line: str) -> None:
         """Runs a command that has no reason to fail."""
@@ -130,16 +134,20 @@ class HistoryOperator(Operator):
         request.spec.task_template.container_spec.image = f"{image}@{self.world.registry.digests[image]}"
         await run_in(leader.listener.process, lambda: leader.control.update_service(request))
 
-    async def deploy(self) -> None:
-        aims: dict[str, list[Settings]] = {key: [] for key in self.services}
+    async def deploy(self, only: str = "", flags: str = "") -> None:
+        """Deploys the files, or `only` one service of a project with its dependencies."""
+        self.record.is_partial = bool(only)
+        aims: dict[str, list[Settings]] = {} if only else {key: [] for key in self.services}
         for key, settings in self.files.items():
+            if only and key not in (only, *self.dependencies(only)):
+                continue
             aims[key] = [replace(settings, secret=settings.secret and self.secret)]
             needs = "".join(f", needs {other}" for other in sorted(self.needs.get(key, ())))
             self.note(f"{key}: {aims[key][0]}{needs}")
         self.record.needs = {key: self.dependencies(key) for key in self.files}
         path = self.write(self.files, self.needs)
         lines = {
-            "compose": f"compose -f {path} -p {STACK} up --remove-orphans WAIT",
+            "compose": f"compose -f {path} -p {STACK} up {flags or '--remove-orphans'} WAIT {only}",
             "stack": f"stack deploy -c {path} --prune WAIT {STACK}",
         }
         await self.command("deploy", lines[self.tool], aims)
@@ -150,6 +158,7 @@ class HistoryOperator(Operator):
             "services": {key: settings.compose(needs.get(key, ())) for key, settings in files.items()},
             "networks": {name: {"external": name == SHARED_NETWORK} for name in networks},
             "secrets": {SECRET: {"external": True}} if self.secret else {},
+            "volumes": {VOLUME: {}} if "uploads" in self.choices else {},
         }
         (path := self._directory / "compose.yaml").write_text(yaml.safe_dump(content))
         return path

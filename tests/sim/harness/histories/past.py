@@ -47,7 +47,12 @@ class Past:
         self.services: dict[str, ServicePast] = {}
         self.deployments: list[dict[str, list[Settings]]] = []
         """For each, the earlier settings of the services that it has changed; none for those it has added."""
-        self._files: object = None
+        self.revisions_max = 10
+        """How many revisions a service's history shows."""
+        self._files: dict[str, object] = {}
+        """What the last deployment began with, by service. Empty after a change by hand."""
+        self._has_manual_changes = False
+        self._has_lost_services = False
 
     def add(self, record: Record) -> None:
         if record.kind == "deploy":
@@ -59,6 +64,7 @@ class Past:
             self.deployments = [changes for changes in self.deployments if changes.keys() != {MIGRATION}]
         for key in self.services.keys() - record.after.services.keys():
             del self.services[key]
+            self._has_lost_services = True
             for deployment in self.deployments:
                 deployment.pop(key, None)
         for key, service in record.after.services.items():
@@ -74,13 +80,24 @@ class Past:
                 past.good = service.settings
             # A canary that crashes late is rolled back after its deployment has ended.
             deployed = record.at_exit.services[key] if record.has_succeeded else service
-            if record.kind == "deploy" and deployed.settings in record.aims[key]:
+            if record.kind == "deploy" and deployed.settings in record.aims.get(key, ()):
                 past.needs = record.needs[key]
             if service.settings.replicas:
                 past.stopped_replicas = 0
 
     def dependencies(self, key: str) -> set[str]:
         return self.services[key].needs
+
+    def may_refuse_rollback(self, aims: dict[str, list[Settings]], *, force: bool) -> bool:
+        """Whether one of the manual's reasons to refuse a project's rollback may apply. In doubt, it does."""
+        is_truncated = any(max(past.revisions) > self.revisions_max for past in self.services.values())
+        references = (
+            {(settings.secret, settings.networks) for settings in self.services[key].revisions.values()}
+            for key in aims
+        )
+        may_lack_reference = any(len(versions) > 1 for versions in references)
+        needs_force = self._has_manual_changes and not force
+        return not aims or is_truncated or may_lack_reference or needs_force or self._has_lost_services
 
     def _add_change(self, record: Record, past: ServicePast, old: Service, new: Service) -> None:
         if old.revision != new.revision and (record.is_rollback or record.kind == "deploy"):
@@ -99,7 +116,7 @@ class Past:
                 (name, value) for name, value in values.items() if value != getattr(old.settings, name)
             }
         if record.kind in ("update", "rotate") and old.settings != new.settings:
-            self._files = None
+            self._files, self._has_manual_changes = {}, True
 
     def _add_deployment(self, record: Record) -> None:
         changed = {
@@ -111,8 +128,14 @@ class Past:
         if not changed:
             return
         # The same files continue a deployment, unless they undo a change by hand.
-        files = {key: aims for key, aims in record.aims.items() if aims}, record.needs
-        if files != self._files:
+        wanted = {key: replace(aims[0], replicas=0) for key, aims in record.aims.items() if aims}
+        files = {key: (settings, record.needs[key]) for key, settings in wanted.items()}
+        is_repeated = files == self._files
+        if record.is_partial:
+            present = {key: replace(old.settings, replicas=0) for key, old in record.before.services.items()}
+            is_recreation = wanted.items() <= present.items()
+            is_repeated = is_recreation or all(self._files.get(key) == files[key] for key in files)
+        if not is_repeated:
             self.deployments.append({})
-        self._files = files
+            self._files = files
         self.deployments[-1] = changed | self.deployments[-1]

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from tests.sim.harness.checks.task_facts import meets
 from tests.sim.harness.histories.containers import Container
-from tests.sim.harness.histories.settings import MIGRATION, Settings, is_good
+from tests.sim.harness.histories.settings import MIGRATION, SEED, Settings, is_good
 
 
 @dataclass(frozen=True)
@@ -117,6 +117,12 @@ class Record:
     """The command's services, each with the settings that it may end with; none if it is to go."""
     needs: dict[str, set[str]] = field(default_factory=dict)
     """All dependencies of each service: in the files of a deployment, or else as deployed."""
+    undone: set[str] = field(default_factory=set)
+    """The services of the deployments that a project's rollback undoes, also those that it leaves out."""
+    may_be_refused: bool = True
+    """False for a rollback if none of the manual's reasons for a refusal can apply."""
+    is_partial: bool = False
+    """Whether a deployment names only some services of its files."""
     status: int = 0
     overtaken_status: int | None = None
     """That of a command which was waiting for the release that this act has replaced."""
@@ -161,7 +167,7 @@ class Record:
         return service.state == "held" and not is_good(self.settled[key].image)
 
     def lacks_dependency(self, key: str) -> bool:
-        needed = [self.before.services.get(name) for name in self.needs.get(key, ()) if name != MIGRATION]
+        needed = map(self.before.services.get, self.needs.get(key, set()) - {MIGRATION, SEED})
         return any(service and not service.serving for service in needed)
 
     def lasting(self) -> list[tuple[str, Service, Service]]:

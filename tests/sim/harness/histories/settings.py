@@ -17,6 +17,10 @@ fail every health check after the first, or crash after the monitor time."""
 PORT = 8080
 SECRET = "key"
 MIGRATION = "migrate"
+SEED = "seed"
+"""A service that completes, although its file declares no job and nothing waits for its completion."""
+PROXY = "proxy"
+VOLUME = "uploads"
 UPDATE_DELAY_SECONDS = 25
 
 
@@ -56,6 +60,11 @@ TRAITS = {
     "canary": Trait("--update-canary 1", "x-swarmlet: {update_canary: 1}"),
     "pre_start": Trait("--pre-start migrate", "pre_start: [{command: migrate}]"),
     "route": Trait("", "x-swarmlet: {routes: ['shop.invalid:8000']}"),
+    "uploads": Trait(
+        "", f"volumes: ['{VOLUME}:/uploads']", ("global", "start_first", "rollback_start_first")
+    ),
+    "profile": Trait("", "profiles: [test]"),
+    "runs_once": Trait("", "{environment: {WORK: '1'}, deploy: {restart_policy: {condition: none}}}"),
     "one_per_node": Trait("--replicas-max-per-node 1", "deploy: {placement: {max_replicas_per_node: 1}}"),
     "slot_in_hostname": Trait("--hostname web{{.Task.Slot}}", "hostname: 'web{{.Task.Slot}}'"),
     "budget": Trait("--max-unavailable 1", "x-swarmlet: {max_unavailable: 1}"),
@@ -119,7 +128,7 @@ class Settings:
     @property
     def is_job(self) -> bool:
         """Whether its containers are meant to complete, in whichever mode."""
-        return self.has("job", "global_job", "cron", "one_shot", "periodic")
+        return self.has("job", "global_job", "cron", "one_shot", "periodic", "runs_once")
 
     @property
     def may_give_up(self) -> bool:
@@ -172,7 +181,7 @@ class Settings:
             deploy["replicas"] = self.replicas
         if not self.is_job:
             deploy["restart_policy"] = {"condition": "any"}
-        conditions = {MIGRATION: "service_completed_successfully"}
+        conditions = {MIGRATION: "service_completed_successfully", SEED: "service_started"}
         entry = {
             "image": self.image,
             "deploy": deploy,

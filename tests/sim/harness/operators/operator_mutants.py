@@ -12,7 +12,7 @@ from unittest import mock
 from swarmlet.api import pb
 from swarmlet.compose import convert
 from swarmlet.control.operations import runs
-from swarmlet.control.resources import secrets_configs, services
+from swarmlet.control.resources import revisions, secrets_configs, services
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.manager.orchestrator import first_batch, slot
 from swarmlet.manager.preview.losses import writers
@@ -71,6 +71,14 @@ def updates_that_do_not_watch_their_first_batch() -> object:
 
 def rollbacks_to_the_first_revision() -> object:
     return mock.patch.object(rollback, "number_before", lambda _: 1)
+
+
+def rollbacks_that_let_migrations_retry() -> object:
+    return mock.patch.object(rollback, "plan_migration", lambda *_: (None, ""))
+
+
+def smoke_tests_that_count_as_deployments() -> object:
+    return mock.patch.object(revisions, "_is_one_off", lambda *_: False)
 
 
 def restarts_that_ignore_the_policy() -> object:

@@ -83,6 +83,18 @@ TOPICS = {
     "networks": Topic("toggle_network down", "backend neighbour", needs_files=True),
     "renames": Topic("rename", "route route", needs_files=True),
 }
+ROLLBACK_TOPICS = {
+    "parts": Topic("deploy_one release_other rollback_stack", "api api", needs_files=True),
+    "smoke tests": Topic("smoke_test rollback_stack", needs_files=True),
+    "seeds": Topic("release_seed rollback_stack", "seed seed seed", needs_files=True),
+    "retries": Topic(
+        "break_migration release_other rollback_stack", "retried_migration api " * 3, needs_files=True
+    ),
+    "replicas": Topic("add_replica rollback_stack", "uploads uploads uploads", needs_files=True),
+    "proxies": Topic("add_proxy rollback_stack", "port port port", needs_files=True),
+}
+"""What precedes a project's rollback. Every fifth seed picks from these instead of `TOPICS`, because the
+model does not know what a volume or a seed does when nodes change."""
 _SHARES = {
     "start_first": 0.4,
     "rollback_start_first": 0.3,
@@ -104,9 +116,9 @@ def history_schedule(seed: int) -> Schedule:
     return Schedule("history", seed, 1.0, world, (Step(0.0, "draw"),))
 
 
-def _draw(operator: HistoryOperator, rng: random.Random) -> Iterator[tuple[str, dict]]:
+def _draw(operator: HistoryOperator, rng: random.Random, seed: int) -> Iterator[tuple[str, dict]]:
     """Yields acts with their arguments. Each is carried out before the next is drawn."""
-    topics = rng.sample(list(TOPICS.values()), rng.choice([2, 2, 3]))
+    topics = rng.sample(list((ROLLBACK_TOPICS if seed % 5 == 4 else TOPICS).values()), rng.choice([2, 2, 3]))
     choices = [name for topic in topics for name in topic.choices.split() if rng.random() < 0.6]
     choices += [name for name, share in _SHARES.items() if rng.random() < share]
     for name in dict.fromkeys(choices):
@@ -176,6 +188,8 @@ class HistoryRun(DrawnRun):
     async def _carry_out(self, operator: HistoryOperator) -> None:
         self._operator = operator
         tasks = 2 if self.schedule.seed % 2 else 5
+        if self.schedule.seed % 2:
+            operator.past.revisions_max = REVISIONS
         await operator.prepare(f"swarm update --dispatcher-heartbeat 3s --task-history-limit {tasks}")
         operator.begin_record()
         async with asyncio.TaskGroup() as group:
@@ -185,7 +199,7 @@ class HistoryRun(DrawnRun):
 
     async def _play_steps(self) -> None:
         operator, meanwhile = self._operator, None
-        for name, args in self._steps(lambda rng: _draw(operator, rng)):
+        for name, args in self._steps(lambda rng: _draw(operator, rng, self.schedule.seed)):
             step = Step(float(len(self._played)), name, args)
             if _arguments(step) not in ACTS[name].options(operator):
                 continue

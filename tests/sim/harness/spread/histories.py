@@ -16,6 +16,8 @@ def replicas_are_spread(record: Record) -> Iterator[tuple[bool, str]]:
         states = [new] if old is None else [old, new]
         if settings.is_job or settings.is_global or not new.is_settled:
             continue
+        if settings.has("uploads"):
+            continue  # The replicas share their volume, and so its node.
         if not all(len(state.serving) == state.settings.replicas for state in states):
             continue
         if old and settings.has("slot_in_hostname") and settings.replicas < old.settings.replicas:
