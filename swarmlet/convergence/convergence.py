@@ -380,7 +380,7 @@ class Convergence:
         hostname = "" if task.slot else self._hostname(task.node_id)
         slot = Slot(self._name_of(task), task, slot_tasks.phase, hostname)
         monitor_seconds = monitor_of(service)
-        failed = history.record_failures(slot_tasks, monitor_seconds)
+        failed = history.record_failures(slot_tasks)
         self._set_monitor_times(service, slot, failed, now)
         slot.is_between_runs = is_between_runs(slot_tasks, monitor_seconds)
         if is_running(task) and len(lifetimes := early_exits(slot_tasks.tasks, monitor_seconds)) > 1:
@@ -393,7 +393,7 @@ class Convergence:
         must_complete = self._goal.must_complete or is_job(service.spec.mode)
         if is_steady:
             history.record_steady(slot, failed)
-        elif failed and history.has_recycled and slot.is_between_runs and not must_complete:
+        elif history.is_recycling(slot, failed) and not must_complete:
             slot.is_up = slot.is_settled = True
             return slot
         else:
