@@ -21,8 +21,7 @@ from pathlib import Path
 from time import monotonic
 
 from benchmarks.harness import Report, run
-from benchmarks.ipvs_datapath import prepare_kernel
-from benchmarks.stock_kernel import run_inside
+from benchmarks.stock_kernel import prepare_kernel, run_inside
 from swarmlet.lab import engines, hosts
 from tests import docker_client, host_files
 from tests.clusters.docker_swarm import fresh_swarm

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -10,6 +11,14 @@ from pathlib import Path
 from tests.ipvs.qemu import OUT, Kernel, why_not
 
 _RESULT = "SWARMLET_BENCHMARK_RESULT"
+
+
+def prepare_kernel() -> None:
+    """Sets up what Docker's balancers need, and its engine cannot arrange from a host of namespaces."""
+    # New namespaces inherit this from the kernel's first one.
+    Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+    # Docker writes its settings of IPVS only if the module is loaded by then.
+    subprocess.run(["modprobe", "ip_vs"], check=True)
 
 
 def run_inside(module: str, arguments: Sequence[str], timeout: float) -> str:

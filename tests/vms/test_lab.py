@@ -203,7 +203,7 @@ def test_down_leaves_only_the_cache_and_the_next_lab_installs_nothing(user, demo
 def test_a_leaking_task_is_killed_at_the_common_limit_and_its_node_stays_ready(user, demo):
     """In the lab of the test before."""
     printed = user.run(
-        f'eval "$(swarmlet lab env)"; PYTHONPATH={CHECKOUT} python -m benchmarks.memory_leak --kills 1'
+        f'eval "$(swarmlet lab env)"; PYTHONPATH={CHECKOUT} python -m tests.vms.memory_leak --kills 1'
     )
     sys.stdout.write(printed)
 

@@ -1,7 +1,7 @@
 """What a service that leaks memory does to its node, in a running lab of virtual machines with 1 GB each.
 
     swarmlet lab up --vms --managers 1 --workers 1
-    python -m benchmarks.memory_leak --node worker1
+    python -m tests.vms.memory_leak --node worker1
 
 The service has no limit, and grows until the kernel has killed it three times. It needs a static busybox.
 """
