@@ -303,7 +303,9 @@ def success_means_the_wanted_containers(record: Record) -> Verdicts:
         if service.state == "held":
             is_reached = is_good(settings.image) or not now.placeable(settings)
         else:
-            is_reached = _runs_its_settings(now, service) and service.serving == service.running
+            failing = (run for run in service.running if run not in service.serving)
+            are_on_paused_nodes = all(settings.is_global and now.is_paused(run.node) for run in failing)
+            is_reached = _runs_its_settings(now, service) and are_on_paused_nodes
         awaits_lost_node = now.lost and settings.has("slot_in_hostname")
         if record.has_worked(key) and not (record.is_disturbed or settings.may_give_up or awaits_lost_node):
             is_reached &= len(service.running) >= _replicas_min(record, now, key)

@@ -103,7 +103,8 @@ class Past:
         if old.revision != new.revision and (record.is_rollback or record.kind == "deploy"):
             past.restored = new.settings if record.is_rollback else None
         origins = past.origins(old) + [old.settings] * record.is_rollback
-        if record.kind == "deploy" and past.stopped_replicas:
+        only_starts = replace(old.settings, replicas=new.settings.replicas) == new.settings
+        if record.kind == "deploy" and past.stopped_replicas and not only_starts:
             origins = [replace(origin, replicas=new.settings.replicas) for origin in origins]
             past.good = replace(past.good, replicas=new.settings.replicas)
         if old.settings == new.settings or not old.is_settled:
