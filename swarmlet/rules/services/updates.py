@@ -223,11 +223,12 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     """Gives the service a user's new spec, and adjusts the status of its update.
 
     A change of what tasks run, or of placement during a placement-only update, ends the current update. An
-    unchanged spec, or a change that may fix the failure, resumes a paused update.
+    unchanged spec, or a change that may fix the failure or accepts it, resumes a paused update.
     """
     change = classify(service.spec, spec)
     state = service.update_status.state
     is_in_flight = state in (*UPDATING, *PAUSED)
+    accepts_failure = _continues(spec, state) and not _continues(service.spec, state)
     if spec == service.spec:
         if state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             # Scripts would mistake this state for the result of the deployment that has just succeeded.
@@ -242,8 +243,14 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
         service.ClearField("update_status")
     may_fix_failure = change is Change.PLACEMENT and service.update_status.failed_before_start
     may_fix_failure |= spec.no_port_check and service.update_status.failed_port_check
-    if state in PAUSED and (change is Change.NONE or may_fix_failure):
+    if state in PAUSED and (change is Change.NONE or may_fix_failure or accepts_failure):
         _resume(service, now)
+
+
+def _continues(spec: pb.ServiceSpec, state: pb.UpdateState.ValueType) -> bool:
+    """Whether the spec lets an update or a rollback in this state continue after a failure."""
+    config = spec.rollback_config if state in ROLLED_BACK else spec.update_config
+    return config.failure_action == pb.FAILURE_ACTION_CONTINUE
 
 
 def _only_moves_tasks(service: pb.Service) -> bool:

@@ -19,14 +19,15 @@ from swarmlet.rules.tasks.slot_tasks import ended_by_itself, group_slots, is_don
 def kind_of(service: pb.Service, tasks: Iterable[pb.Task], now: datetime) -> pb.ServiceKind.ValueType:
     """Returns what the tasks of the service's current revision have shown it to be."""
     slots = group_slots(filter(Revision(service, lambda _: None).is_same_release, tasks))
-    if slots and all(any(map(is_done, slot.tasks)) for slot in slots):
-        return pb.SERVICE_KIND_WORK
+    done_count = sum(any(map(is_done, slot.tasks)) for slot in slots)
     is_serving = any(
         (is_server(task) or service.known_ports.listening) and has_stayed_up(service, task, now)
         for slot in slots
         for task in slot.tasks
     )
-    return pb.SERVICE_KIND_SERVER if is_serving else pb.SERVICE_KIND_UNKNOWN
+    if is_serving and done_count < len(slots):
+        return pb.SERVICE_KIND_SERVER
+    return pb.SERVICE_KIND_WORK if done_count else pb.SERVICE_KIND_UNKNOWN
 
 
 def has_stayed_up(service: pb.Service, task: pb.Task, now: datetime) -> bool:

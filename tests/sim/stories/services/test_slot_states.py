@@ -16,6 +16,7 @@ CREATE = "service create --no-resolve-image --name web"
 UPDATE = "service update --no-resolve-image"
 BEHAVIOURS = {
     "once": Behaviour(run_seconds=1),
+    "batch": Behaviour(run_seconds=100),
     "warmup": Behaviour(start_seconds=30, run_seconds=5),
     "lingering": Behaviour(stop_seconds=100),
 }
@@ -84,7 +85,7 @@ async def test_an_exit_with_0_fails_the_update_of_a_server_or_of_a_service_with_
 
     assert swarm.images == ["ok:1"] * swarm.case["left"]
     assert "--update-failure-action continue" in output
-    await swarm.run(f"{UPDATE} --update-failure-action continue web", f"{UPDATE} web")
+    await swarm.run(f"{UPDATE} --update-failure-action continue web")
     assert (swarm.state, swarm.images) == (pb.UPDATE_STATE_COMPLETED, [])
 
 
@@ -113,9 +114,36 @@ async def test_the_advice_works_when_a_rollback_turns_a_server_into_a_one_shot(o
     output = await swarm.run("service rollback web", status=1)
 
     flag = output.partition("If it is meant to end, use ")[2].split()[0]
-    await swarm.run(f"{UPDATE} {flag} continue web", f"{UPDATE} web")
+    await swarm.run(f"{UPDATE} {flag} continue web")
 
     assert swarm.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
+@story(on_workers, {"tool": "compose"}, {"tool": "stack"})
+async def test_the_advice_works_when_a_file_switches_a_server_off(operator):
+    swarm, tool = Swarm(operator), operator.case["tool"]
+    settings = {"ports": ["80:80"], "deploy": {"restart_policy": {"condition": "none"}}}
+    await swarm.deploy(tool, web={"image": "ok:1", **settings})
+    output = await swarm.deploy(tool, 1, web={"image": "once:2", **settings})
+
+    assert "deploy.update_config" in output
+    settings["deploy"]["update_config"] = {"failure_action": "continue"}
+    await swarm.deploy(tool, web={"image": "once:2", **settings})
+
+    assert swarm.state == pb.UPDATE_STATE_COMPLETED
+
+
+@story(on_workers)
+async def test_a_one_shot_service_is_updated_while_one_of_its_replicas_still_works(operator):
+    swarm = Swarm(operator)
+    await swarm.run(f"{CREATE} --replicas 2 --restart-condition on-failure batch:1")
+    await asyncio.sleep(BEHAVIOURS["batch"].run_seconds)
+    await swarm.run("service scale web=3")
+    assert swarm.images == ["batch:1"]
+
+    await swarm.run(f"{UPDATE} --image once:2 web")
+
+    assert (swarm.state, swarm.images) == (pb.UPDATE_STATE_COMPLETED, [])
 
 
 # ---- commands end
