@@ -2291,6 +2291,7 @@ class UpdateStatus(_message.Message):
     FIRST_BATCH_FIELD_NUMBER: _builtins.int
     FAILED_BEFORE_START_FIELD_NUMBER: _builtins.int
     FAILED_PORT_CHECK_FIELD_NUMBER: _builtins.int
+    FAILED_BY_COMPLETING_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
@@ -2308,6 +2309,8 @@ class UpdateStatus(_message.Message):
     """Of a paused update or rollback: the failed task found no node, or was rejected by its node."""
     failed_port_check: _builtins.bool
     """Likewise: the failed task kept running, and was not ready in time."""
+    failed_by_completing: _builtins.bool
+    """Likewise: the failed task exited with 0, which may be what it is meant to do."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2336,11 +2339,12 @@ class UpdateStatus(_message.Message):
         first_batch: Global___FirstBatch.ValueType = ...,
         failed_before_start: _builtins.bool = ...,
         failed_port_check: _builtins.bool = ...,
+        failed_by_completing: _builtins.bool = ...,
         failed_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_at", b"failed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_at", b"failed_at", "failed_before_start", b"failed_before_start", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_at", b"failed_at", "failed_before_start", b"failed_before_start", "failed_by_completing", b"failed_by_completing", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

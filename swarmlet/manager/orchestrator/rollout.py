@@ -141,7 +141,8 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
         )
         _hold_at_canaries(context, len(canaries) + paused_canaries, len(slots) + len(paused), plan, is_tested)
     elif failed := plan_rotation(context, [slot.slot for slot in others], plan):
-        plan.edits.append(send_event(context, updates.TaskFailed(_reason(context, failed))))
+        failure = updates.TaskFailed(_reason(context, failed), is_done=is_done(failed))
+        plan.edits.append(send_event(context, failure))
 
 
 def _has_absent_nodes(context: PlanContext, slots: list[SlotUpdate]) -> bool:
@@ -329,6 +330,7 @@ def _stop_on_failure(context: PlanContext, slots: list[SlotUpdate], plan: Reconc
         has_no_node=waits_for_node(task),
         is_rejected=task.status.state == pb.TASK_STATE_REJECTED,
         is_overdue=is_overdue(task, context.service),
+        is_done=is_done(task),
     )
     plan.edits.append(fail_update(context, failure))
     return True

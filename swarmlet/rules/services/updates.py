@@ -108,6 +108,8 @@ class TaskFailed:
     """The automatic rollback to start. If it is None, the update pauses."""
     is_overdue: bool = False
     """Whether the task keeps running, and was not ready in time."""
+    is_done: bool = False
+    """Whether the task has exited with 0, and may be meant to."""
 
 
 @dataclass(frozen=True)
@@ -229,6 +231,8 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     state = service.update_status.state
     is_in_flight = state in (*UPDATING, *PAUSED)
     accepts_failure = _continues(spec, state) and not _continues(service.spec, state)
+    # A release that crashes stays paused: resumed like this, it would replace every good task.
+    accepts_failure &= service.update_status.failed_by_completing
     if spec == service.spec:
         if state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             # Scripts would mistake this state for the result of the deployment that has just succeeded.
@@ -382,6 +386,7 @@ def _fail(service: pb.Service, failure: TaskFailed, now: datetime) -> None:
     status.output = failure.output or status.output
     status.failed_before_start = failure.has_no_node or failure.is_rejected
     status.failed_port_check = failure.is_overdue
+    status.failed_by_completing = failure.is_done
     if is_rolling_back(service):
         _set_state(service, pb.UPDATE_STATE_ROLLBACK_PAUSED, message)
         return

@@ -133,6 +133,19 @@ async def test_the_advice_works_when_a_file_switches_a_server_off(operator):
     assert swarm.state == pb.UPDATE_STATE_COMPLETED
 
 
+@story(on_workers, {"flags": ""}, {"flags": "--update-canary 1 --update-canary-wait 20s"})
+async def test_the_failure_action_continue_does_not_resume_a_release_that_crashes(operator):
+    swarm = Swarm(operator)
+    swarm.broken.add("ok:2")
+    await swarm.run(f"{CREATE} --replicas 3 {swarm.case['flags']} ok:1")
+    await swarm.run(f"{UPDATE} --image ok:2 web", status=1)
+
+    await swarm.run(f"{UPDATE} --detach --update-failure-action continue web")
+    await asyncio.sleep(60)
+
+    assert (swarm.state, swarm.images) == (pb.UPDATE_STATE_PAUSED, ["ok:1"] * 2)
+
+
 @story(on_workers)
 async def test_a_one_shot_service_is_updated_while_one_of_its_replicas_still_works(operator):
     swarm = Swarm(operator)
