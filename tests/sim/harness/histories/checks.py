@@ -308,7 +308,11 @@ def success_means_the_wanted_containers(record: Record) -> Verdicts:
             is_reached = _runs_its_settings(now, service) and are_on_paused_nodes
         awaits_lost_node = now.lost and settings.has("slot_in_hostname")
         if record.has_worked(key) and not (record.is_disturbed or settings.may_give_up or awaits_lost_node):
-            is_reached &= len(service.running) >= _replicas_min(record, now, key)
+            replicas_min = _replicas_min(record, now, key)
+            if service.state == "held" and not record.started(service):
+                # The canaries needed no new containers, and the wait ends before added replicas start.
+                replicas_min = min(replicas_min, len(record.before.services[key].running))
+            is_reached &= len(service.running) >= replicas_min
         if not settings.is_global and not settings.replicas:
             is_reached &= not service.running
         yield is_reached, _describe(key, service)
