@@ -35,7 +35,7 @@ from swarmlet.store.watch import ObjectChange
 
 KEY = "drains"
 MOVES_MIN, MOVES_MAX = 2, 12
-"""As many tasks leave a node at a time as the available nodes have processors, within these limits.
+"""The limits of how many tasks leave a node at a time.
 
 Of those that must stop first, a node takes over as many as it has processors, but at least MOVES_MIN.
 """
@@ -285,9 +285,12 @@ class _NodeDrain:
 
 
 def _pace(view: Tables) -> int:
-    """Returns how many tasks may leave a node at a time."""
+    """Returns how many tasks may leave a node at a time: one for each available processor but one.
+
+    With all processors busy, a drain is hardly shorter, and each moved service is down for longer.
+    """
     processors = sum(map(_processors, filter(takes_tasks, view.nodes)))
-    return max(MOVES_MIN, min(processors, MOVES_MAX))
+    return max(MOVES_MIN, min(processors - 1, MOVES_MAX))
 
 
 def _processors(node: pb.Node) -> int:

@@ -69,7 +69,7 @@ def test_a_drain_takes_down_only_a_few_services_at_a_time(cause):
         assert cluster.most_down == MOVES_MIN
 
 
-@pytest.mark.parametrize(("processors", "moves"), [(2, 2), (8, 8), (64, MOVES_MAX)])
+@pytest.mark.parametrize(("processors", "moves"), [(2, MOVES_MIN), (4, 3), (8, 7), (64, MOVES_MAX)])
 def test_the_drain_rate_depends_on_the_cpu_count_of_the_available_nodes(processors, moves):
     with FullNode(*services(20), other_cpus=processors) as cluster:
         cluster.add(a_node("paused", cpus=64, availability=pb.NODE_AVAILABILITY_PAUSE))
