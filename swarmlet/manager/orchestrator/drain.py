@@ -287,7 +287,7 @@ class _NodeDrain:
 def _pace(view: Tables) -> int:
     """Returns how many tasks may leave a node at a time: one for each available processor but one.
 
-    With all processors busy, a drain is hardly shorter, and each moved service is down for longer.
+    A move keeps a processor busy. With none to spare, each moved service is down for longer.
     """
     processors = sum(map(_processors, filter(takes_tasks, view.nodes)))
     return max(MOVES_MIN, min(processors - 1, MOVES_MAX))
