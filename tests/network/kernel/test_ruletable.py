@@ -68,7 +68,12 @@ def differences(host: Host, table: RuleTable[K, V], rules: str, desired: Mapping
     return host.run(lambda: table.write(commands, desired, verify=True))
 
 
-@settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=25,
+    deadline=None,
+    derandomize=True,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
+)
 @given(steps=STEPS)
 def test_incremental_port_changes_match_a_full_rewrite(host: Host, steps: list[list[Forward]]) -> None:
     inner = host.run(lambda: RuleTable[Key, Forward]("inner", nftables.ingress_elements))

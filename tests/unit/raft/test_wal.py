@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from swarmlet.ca.keyring import KeyRing, SealingKey
@@ -143,6 +143,7 @@ actions = st.lists(
 @pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(actions)
+@example([("add", b"", 0), ("to", 1, 0), ("add", b"", 0), ("from", 0, 0), ("add", b"", 0)])
 def test_a_journal_matches_its_model_under_random_operations(steps: list[tuple[str, object, int]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "journal"
@@ -159,9 +160,10 @@ def test_a_journal_matches_its_model_under_random_operations(steps: list[tuple[s
             elif kind == "from":
                 assert isinstance(what, int)
                 if what < len(journal):
-                    journal.truncate_from(journal[what][1])
+                    # A follower continues at the index from which it has truncated.
+                    next_index = journal[what][1]
+                    journal.truncate_from(next_index)
                 del model.entries[what:]
-                next_index = model.entries[-1][1] + 1 if model.entries else next_index
             elif kind == "to":
                 assert isinstance(what, int)
                 if len(journal):

@@ -155,7 +155,6 @@ def happen(cluster: Cluster, attachable: list[pb.Network], what: str, argument: 
 @settings(
     max_examples=25,
     deadline=None,
-    derandomize=True,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 @given(history=st.lists(happenings, max_size=20), seed=st.integers(0, 1000))

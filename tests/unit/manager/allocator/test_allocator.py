@@ -542,7 +542,6 @@ class World:
 @settings(
     max_examples=25,
     deadline=None,
-    derandomize=True,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 @given(history=st.lists(happenings, max_size=25), seed=st.integers(0, 1000))

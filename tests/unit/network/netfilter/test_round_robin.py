@@ -1,7 +1,7 @@
 """How services are assigned to chains with round-robin counters."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.network.netfilter.round_robin import RoundRobinChains
@@ -12,7 +12,6 @@ def make_chains():
 
 
 @pytest.mark.integration
-@settings(derandomize=True, deadline=None)
 @given(st.lists(st.dictionaries(st.integers(0, 9), st.text("x", max_size=4)), max_size=8))
 def test_no_two_services_share_a_counter_and_no_rule_is_ever_replaced(steps):
     chains, before = make_chains(), {}
