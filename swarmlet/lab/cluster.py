@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import functools
 import shutil
 import signal
 import subprocess
@@ -40,6 +41,7 @@ from swarmlet.lab import layout as layouts
 from swarmlet.lab.backends import SeparateHosts, SharedMachine
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.layout import Layout, NodeLayout
+from swarmlet.lab.locks import locked
 from swarmlet.lab.view import AlreadyRunning, ClusterView
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.engine_address import engine_url, socket_path
@@ -47,6 +49,8 @@ from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.transport.addresses import is_ip_address
 from swarmlet.util.files import make_directory
 from swarmlet.util.task_set import cancel
+
+_MACHINE_INTERFACES = Path("/sys/class/net")
 
 T = TypeVar("T")
 
@@ -304,16 +308,25 @@ async def up(
     require_empty(directory)
     root = root and root.absolute()
     chosen = backends.runtime_of_hosts(runtime, root) if hosts else chosen_runtime(runtime, say)
-    layout = layouts.plan(
-        directory, managers=managers, workers=workers, runtime=chosen, hosts=hosts, root=root
+    plan = functools.partial(
+        layouts.plan, directory, managers=managers, workers=workers, runtime=chosen, hosts=hosts, root=root
     )
+    layout = plan()
     if chosen == "docker" and not hosts:
         layout.engine_url = engine_url()
     if root is not None:
         await asyncio.to_thread(rootfs.prepare, root)
         await asyncio.to_thread(rootfs.compile_package, root)
-    lab = Lab(layout)
-    with creating(layout):
+    with contextlib.ExitStack() as stack:
+        if hosts:
+            # Until the switch has made its route, another lab could choose the same network.
+            with locked(_MACHINE_INTERFACES):
+                layout = plan()
+                stack.enter_context(creating(layout))
+                SeparateHosts(layout).prepare()
+        else:
+            stack.enter_context(creating(layout))
+        lab = Lab(layout)
         await lab.form_swarm()
     return lab
 

@@ -3,6 +3,8 @@
 If a guard fails, these tests write only into their own directories.
 """
 
+import asyncio
+import itertools
 import os
 import subprocess
 import sys
@@ -12,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.lab import hostinit, hosts, layout, processes
+from swarmlet.lab import cluster, hostinit, hosts, layout, processes
 from tests.deploy import machines as deploy
 
 GREETS = """
@@ -89,6 +91,28 @@ def test_two_groups_of_machines_have_different_networks(machines, tmp_path):
 
     with pytest.raises(FailedPrecondition, match="already has a route"):
         hosts.start_switch({}, log=tmp_path / "log", machine_link=machines._link, network=machines._network)
+
+
+@pytest.mark.root
+@pytest.mark.integration
+async def test_two_labs_that_start_at_once_get_different_networks(monkeypatch, tmp_path_factory):
+    def first_choice(directory):
+        return layout.network_of_hosts(layout.plan(directory, **options))
+
+    options = {"managers": 1, "workers": 0, "runtime": "docker", "hosts": True}
+    directories = (tmp_path_factory.getbasetemp() / f"l{number}" for number in itertools.count())
+    first = next(directories)
+    second = next(each for each in directories if first_choice(each) == first_choice(first))
+    both_planned = asyncio.Barrier(2)
+    monkeypatch.setattr(cluster.backends, "runtime_of_hosts", lambda runtime, _root: runtime)
+    monkeypatch.setattr(cluster.Lab, "form_swarm", lambda _lab: both_planned.wait())
+    try:
+        labs = await asyncio.gather(cluster.up(first, **options), cluster.up(second, **options))
+    finally:
+        cluster.down(first)
+        cluster.down(second)
+
+    assert len({layout.network_of_hosts(lab.layout) for lab in labs}) == 2
 
 
 @pytest.mark.root
