@@ -99,6 +99,13 @@ async def test_two_labs_that_start_at_once_get_different_networks(monkeypatch, t
     def first_choice(directory):
         return layout.network_of_hosts(layout.plan(directory, **options))
 
+    def start_under_the_lock(*arguments, **keywords):
+        other_process = subprocess.run(["flock", "--nonblock", "/sys/class/net", "true"], check=False)
+        assert other_process.returncode == 1
+        return start_switch(*arguments, **keywords)
+
+    start_switch = hosts.start_switch
+    monkeypatch.setattr(hosts, "start_switch", start_under_the_lock)
     options = {"managers": 1, "workers": 0, "runtime": "docker", "hosts": True}
     directories = (tmp_path_factory.getbasetemp() / f"l{number}" for number in itertools.count())
     first = next(directories)
@@ -107,12 +114,13 @@ async def test_two_labs_that_start_at_once_get_different_networks(monkeypatch, t
     monkeypatch.setattr(cluster.backends, "runtime_of_hosts", lambda runtime, _root: runtime)
     monkeypatch.setattr(cluster.Lab, "form_swarm", lambda _lab: both_planned.wait())
     try:
-        labs = await asyncio.gather(cluster.up(first, **options), cluster.up(second, **options))
+        async with asyncio.TaskGroup() as group:
+            starts = [group.create_task(cluster.up(each, **options)) for each in (first, second)]
     finally:
-        cluster.down(first)
-        cluster.down(second)
+        for directory in filter(cluster.traces, (first, second)):
+            cluster.down(directory)
 
-    assert len({layout.network_of_hosts(lab.layout) for lab in labs}) == 2
+    assert len({layout.network_of_hosts(start.result().layout) for start in starts}) == 2
 
 
 @pytest.mark.root
