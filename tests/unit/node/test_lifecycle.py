@@ -140,10 +140,10 @@ async def test_containers_are_stopped_when_a_node_switches_to_the_process_runtim
             await runtime.close()
 
         assert runtime.name == "process"
-        assert [call.partition(" /v1.41")[2] for call in engine.asked if not call.startswith("GET")] == [
-            "/containers/c1/stop",
-            "/containers/c1?v=True&link=False&force=True",
-        ]
+        stop, *removals = (call for call in engine.asked if not call.startswith("GET"))
+        assert stop == "POST /v1.41/containers/c1/stop"
+        # The sweep for stray containers runs at the same time, and may repeat the removal.
+        assert set(removals) == {"DELETE /v1.41/containers/c1?v=True&link=False&force=True"}
     await node.stop()
 
 
