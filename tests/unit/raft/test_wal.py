@@ -144,6 +144,7 @@ actions = st.lists(
 @settings(max_examples=150, deadline=None)
 @given(actions)
 @example([("add", b"", 0), ("to", 1, 0), ("add", b"", 0), ("from", 0, 0), ("add", b"", 0)])
+@example([("add", b"", 0), ("sync", 0, 0), ("clear", 0, 5), ("add", b"", 0)])
 def test_a_journal_matches_its_model_under_random_operations(steps: list[tuple[str, object, int]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "journal"
