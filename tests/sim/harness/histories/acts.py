@@ -449,7 +449,7 @@ async def rollback_stack(operator: HistoryOperator, steps: int, force: bool) -> 
         for key, service in operator.services.items()
         if targets.get(key) and key not in (MIGRATION, SEED)
     }
-    operator.record.undone = set(targets)
+    operator.record.undone, operator.record.steps = set(targets), steps
     operator.record.may_be_refused = operator.past.may_refuse_rollback(aims, force=force)
     words = f"compose -p {STACK} rollback" if operator.tool == "compose" else f"stack rollback {STACK}"
     line = f"{words} WAIT --steps {steps}" + " --force" * force

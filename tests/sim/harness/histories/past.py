@@ -50,7 +50,10 @@ class Past:
         self.revisions_max = 10
         """How many revisions a service's history shows."""
         self._files: dict[str, object] = {}
-        """What the last deployment began with, by service. Empty after a change by hand."""
+        """What the last deployment began with, by service.
+
+        Empty after a change by hand, and after a rollback that went further back than to before it.
+        """
         self._has_manual_changes = False
         self._has_lost_services = False
 
@@ -102,6 +105,8 @@ class Past:
     def _add_change(self, record: Record, past: ServicePast, old: Service, new: Service) -> None:
         if old.revision != new.revision and (record.is_rollback or record.kind == "deploy"):
             past.restored = new.settings if record.is_rollback else None
+            if record.steps > 1:
+                self._files = {}
         origins = past.origins(old) + [old.settings] * record.is_rollback
         only_starts = replace(old.settings, replicas=new.settings.replicas) == new.settings
         if record.kind == "deploy" and past.stopped_replicas and not only_starts:

@@ -119,6 +119,8 @@ class Record:
     """All dependencies of each service: in the files of a deployment, or else as deployed."""
     undone: set[str] = field(default_factory=set)
     """The services of the deployments that a project's rollback undoes, also those that it leaves out."""
+    steps: int = 0
+    """How many deployments a project's rollback undoes."""
     may_be_refused: bool = True
     """False for a rollback if none of the manual's reasons for a refusal can apply."""
     is_partial: bool = False
