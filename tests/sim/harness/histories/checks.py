@@ -328,7 +328,8 @@ def overtaken_release_fails(record: Record) -> Verdicts:
 def success_of_a_restart_means_a_new_container(record: Record) -> Verdicts:
     if record.has_succeeded and record.kind == "restart" and not record.is_disturbed:
         for key, service in _servers(record.at_exit):
-            if key in record.aims and record.at_exit.placeable(service.settings):
+            is_cancellation = key in record.before.services and record.before.services[key].is_undoing_restart
+            if key in record.aims and record.at_exit.placeable(service.settings) and not is_cancellation:
                 yield bool(record.started(service)), _describe(key, service)
 
 

@@ -23,6 +23,7 @@ class Service:
     steps: list[Container]
     running: list[Container]
     job_iteration: int
+    force_update: int
     idle_seconds: float
     """For how long `service ps` has shown no change, and no task that is about to start, stop or complete."""
 
@@ -41,6 +42,12 @@ class Service:
     @property
     def is_rolling(self) -> bool:
         return self.state in ("updating", "rollback_started")
+
+    @property
+    def is_undoing_restart(self) -> bool:
+        """Whether containers still run from a restart that is being rolled back."""
+        counts = (container.task.spec.force_update for container in self.running)
+        return not self.is_settled and any(count > self.force_update for count in counts)
 
     @property
     def has_completed(self) -> bool:
