@@ -115,12 +115,13 @@ class HistoryOperator(Operator):
     async def change(self, by: str, key: str, **changes: Any) -> None:
         """Changes a service by "file" or by "hand"."""
         self.repeat = lambda **more: self.change(by, key, **changes | more)
-        self.record.accepts_pause = by == "hand" and not (changes.get("image") or changes.get("has_port"))
         if by == "file":
             self.files[key] = replace(self.files[key], **changes)
             await self.deploy()
             return
         present = self.services[key].settings
+        adds_port = changes.get("has_port") and not present.has_port
+        self.record.accepts_pause = not (changes.get("image") or adds_port)
         line = f"service update WAIT {present.update_flags(changes)} {self.name(key)}"
         await self.command("update", line, {key: [replace(present, **changes)]})
 
