@@ -183,9 +183,19 @@ def handover_of(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> Hand
         return Handover.AT_ONCE
     if any(task is not leaving and context.is_viable(task) for task in slot.outdated):
         return Handover.AT_ONCE
-    if any(map(ended_by_itself, successors_of(leaving, slot.tasks))):
+    if _has_failed_successor(context, leaving, slot):
         return Handover.AT_ONCE
     is_drained = context.is_drained(leaving)
     if not context.stops_first(leaving, Act.MOVE if is_drained else Act.UPDATE):
         return Handover.WHEN_READY
     return Handover.WHEN_PREPARED if is_drained and leaving.drain.HasField("turn_at") else Handover.AT_ONCE
+
+
+def _has_failed_successor(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
+    """Whether a successor has failed, and no release, rollback or resumed update has followed."""
+    failed = filter(ended_by_itself, successors_of(leaving, slot.tasks))
+    if not context.revision.is_outdated(leaving):
+        # An automatic rollback keeps the start time of the update that it undoes.
+        failed = filter(lambda task: not context.revision.is_outdated(task), failed)
+    began = time_of(context.service.update_status.started_at)
+    return any(time_of(task.created_at) > began for task in failed)

@@ -19,8 +19,8 @@ def choose(name):
     return "choose", {"name": name}
 
 
-def release(quality):
-    return "release", {"quality": quality, "by": "file"}
+def release(quality, by="file"):
+    return "release", {"quality": quality, "by": by}
 
 
 def drain(node):
@@ -32,7 +32,7 @@ def history_of(*acts):
 
 
 FAULTS = {
-    mutants.rollbacks_that_leave_failed_successors: (
+    mutants.drains_that_stop_tasks_at_once: (
         history_of(
             choose("rolls_back"), choose("pairs"), CREATE, release("reject"), drain("w0"), drain("w1")
         ),
@@ -104,3 +104,32 @@ def test_replicas_are_spread_after_the_rollback_of_a_canary_release_that_also_sc
     acts = history_of(*settings, CREATE, constrain, ("scale", {"replicas": 2}), release("sick"))
 
     assert play(history_schedule(7032).with_steps(acts.steps)).violations == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "node", "acts"),
+    [
+        (["on_failure"], "w1", [release("exit0", "hand"), ("rollback", {})]),
+        (["rolls_back"], "w1", [release("oom", "hand")]),
+        (["on_failure"], "w1", [release("exit0", "hand"), release("ok", "hand")]),
+        (["on_failure", "canary"], "m0", [release("exit0", "hand"), ("wait", {}), release("ok", "hand")]),
+    ],
+    ids=["rollback", "automatic rollback", "good release", "held canary"],
+)
+def test_a_drain_with_a_budget_of_0_continues_once_the_release_that_held_it_up_is_gone(settings, node, acts):
+    choices = map(choose, ["no_outage", *settings])
+    create = ("create", {"tool": "service", "replicas": 3})
+    drain_meanwhile = ("deactivate_node", {"node": node, "availability": "drain", "delay": 1})
+
+    outcome = play(history_of(*choices, create, drain_meanwhile, *acts, ("wait", {})))
+
+    assert outcome.violations == []
+    after_last_command = "\n".join(outcome.history).rpartition("$ swarmlet")[2]
+    assert f"{node} stops web." in after_last_command
+
+
+def test_the_same_files_begin_a_new_deployment_after_a_rollback_of_two_steps():
+    two_steps = ("rollback_stack", {"steps": 2, "force": False})
+    acts = history_of(CREATE, release("ok"), release("ok"), two_steps, ("redeploy", {}), ROLLBACK)
+
+    assert play(acts).violations == []

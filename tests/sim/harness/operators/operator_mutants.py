@@ -61,8 +61,8 @@ def one_off_tasks_that_may_be_second_writers() -> object:
     return mock.patch.object(runs, "rerun_refusal", lambda *_, **__: "")
 
 
-def rollbacks_that_leave_failed_successors() -> object:
-    return mock.patch.object(slot, "plan_kept_tasks", lambda *_: None)
+def drains_that_stop_tasks_at_once() -> object:
+    return mock.patch.object(slot, "handover_of", lambda *_: slot.Handover.AT_ONCE)
 
 
 def updates_that_do_not_watch_their_first_batch() -> object:

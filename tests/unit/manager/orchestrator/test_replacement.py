@@ -10,6 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.taskstate import is_occupying
+from swarmlet.rules.tasks.slot_tasks import last_task
 from tests.builders import GIB, a_global_service, a_node, a_service
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
 from tests.unit.manager.rollouts import (
@@ -419,3 +420,37 @@ def test_a_recreated_service_waits_until_the_old_task_has_released_its_data(temp
         cluster.run(10)
 
         assert len(cluster.running("db")) == 1
+
+
+def test_a_task_that_outlasts_its_failed_successor_becomes_the_last_of_its_slot() -> None:
+    service = a_web(1, order=pb.UPDATE_ORDER_START_FIRST, failure_action=pb.FAILURE_ACTION_ROLLBACK)
+    with settled(service) as cluster:
+        (old,) = cluster.view.tasks
+
+        cluster.update_service(image="crash")
+        cluster.run(60)
+
+        assert len(cluster.view.tasks) > 1
+        assert last_task(list(cluster.view.tasks)).id == old.id
+
+
+def test_a_resumed_update_replaces_a_draining_task_whose_successors_had_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    policy = pb.RestartPolicy(condition=pb.RESTART_CONDITION_ANY, delay_ns=5 * SECOND, max_attempts=2)
+    service = a_web(3, order=pb.UPDATE_ORDER_START_FIRST, parallelism=1, policy=policy)
+    service.spec.disruption_budget.SetInParent()
+    monkeypatch.setitem(BEHAVIOURS, "late", Behaviour(prepare_seconds=8.0, rejected=True))
+    with settled(service) as cluster:
+        (old,) = (task for task in cluster.running() if task.slot == 1)
+        cluster.update_service(image="late")
+        cluster.run(1)
+        cluster.set_node(cluster.view.nodes.get(old.node_id), availability=pb.NODE_AVAILABILITY_DRAIN)
+        cluster.run(100)
+        assert update_state(cluster) == pb.UPDATE_STATE_PAUSED
+        monkeypatch.setitem(BEHAVIOURS, "late", Behaviour())
+
+        cluster.update_service()
+        cluster.run(120)
+
+        assert cluster.images() == ["late"] * 3
