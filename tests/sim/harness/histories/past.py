@@ -141,7 +141,11 @@ class Past:
             present = {key: replace(old.settings, replicas=0) for key, old in record.before.services.items()}
             is_recreation = wanted.items() <= present.items()
             is_repeated = is_recreation or all(self._files.get(key) == files[key] for key in files)
-        if not is_repeated:
+        unchanged = {key for key, old, _ in record.lasting() if record.aims.get(key) == [old.settings]}
+        if not is_repeated and changed.keys() <= unchanged:
+            # It has only restarted services, or retried a migration that holds its other changes back.
+            self._files = {}
+        elif not is_repeated:
             self.deployments.append({})
             self._files = files
         self.deployments[-1] = changed | self.deployments[-1]
