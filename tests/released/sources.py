@@ -14,8 +14,8 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "6be63cee"
-"""The commit of 0.10. A test that needs one particular release names that itself."""
+LAST_RELEASE = "ccddd9da"
+"""The commit of 0.11. A test that needs one particular release names that itself."""
 
 
 def archive(commit: str, *paths: str) -> bytes:
