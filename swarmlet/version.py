@@ -10,7 +10,7 @@ import functools
 import subprocess
 from pathlib import Path
 
-RELEASE = "0.11.0"
+RELEASE = "0.12.0"
 _GIT_TIMEOUT_SECONDS = 30
 
 
