@@ -1458,6 +1458,7 @@ class UnnamedVolume(_message.Message):
     IS_PINNED_FIELD_NUMBER: _builtins.int
     HAS_DATA_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     target: _builtins.str
     service: _builtins.str
@@ -1466,6 +1467,8 @@ class UnnamedVolume(_message.Message):
     has_data: _builtins.bool
     size_bytes: _builtins.int
     """When its task ended."""
+    image: _builtins.str
+    """Set if the volume uncovers this image's files in a project's folder. It would hide those of another image."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When the last container that has it was created."""
@@ -1481,10 +1484,11 @@ class UnnamedVolume(_message.Message):
         is_pinned: _builtins.bool = ...,
         has_data: _builtins.bool = ...,
         size_bytes: _builtins.int = ...,
+        image: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_data", b"has_data", "is_pinned", b"is_pinned", "name", b"name", "service", b"service", "since", b"since", "size_bytes", b"size_bytes", "slot", b"slot", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_data", b"has_data", "image", b"image", "is_pinned", b"is_pinned", "name", b"name", "service", b"service", "since", b"since", "size_bytes", b"size_bytes", "slot", b"slot", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3061,6 +3065,7 @@ class ContainerStatus(_message.Message):
     PID_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
+    WRITTEN_VOLUMES_FIELD_NUMBER: _builtins.int
     OOM_KILLS_FIELD_NUMBER: _builtins.int
     IMAGE_FINGERPRINT_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
@@ -3074,6 +3079,10 @@ class ContainerStatus(_message.Message):
     @_builtins.property
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]: ...
     @_builtins.property
+    def written_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]:
+        """The anonymous volumes to which this container has written. Only this list has those with an `image`."""
+
+    @_builtins.property
     def oom_kills(self) -> Global___OomKills: ...
     def __init__(
         self,
@@ -3082,13 +3091,14 @@ class ContainerStatus(_message.Message):
         pid: _builtins.int = ...,
         exit_code: _builtins.int = ...,
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
+        written_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         oom_kills: Global___OomKills | None = ...,
         image_fingerprint: _builtins.str = ...,
         hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oom_kills", b"oom_kills"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hostname", b"hostname", "image_fingerprint", b"image_fingerprint", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hostname", b"hostname", "image_fingerprint", b"image_fingerprint", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes", "written_volumes", b"written_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4752,11 +4762,14 @@ class VolumeClaim(_message.Message):
     CHOSEN_AT_FIELD_NUMBER: _builtins.int
     UNUSED_SINCE_FIELD_NUMBER: _builtins.int
     EVICTS_TASKS_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
     evicts_tasks: _builtins.bool
     """A user has chosen this node while tasks used other copies. Set until the leader has replaced them."""
+    database: _builtins.str
+    """The name of the service, if the claim was made only because that is a database. From feature level 11 on."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -4806,10 +4819,11 @@ class VolumeClaim(_message.Message):
         chosen_at: _timestamp_pb2.Timestamp | None = ...,
         unused_since: _timestamp_pb2.Timestamp | None = ...,
         evicts_tasks: _builtins.bool = ...,
+        database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "evicts_tasks", b"evicts_tasks", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "database", b"database", "evicts_tasks", b"evicts_tasks", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
