@@ -140,6 +140,9 @@ class Control(
         own_id = self.consensus.node_id
         return self._collected(volume_calls.remove_volume(self.store, self.agents, request, own_id=own_id))
 
+    def check_mounts(self, request: pb.CheckMountsRequest) -> AsyncGenerator[pb.CheckedMounts, None]:
+        return self._collected(volume_calls.check_mounts(self.store.view, self.agents, request))
+
     def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
         own_id = self.consensus.node_id
         return self._collected(volume_moves.move_volume(self.store, self.agents, request, own_id=own_id))

@@ -222,6 +222,7 @@ class ControlInterface:
     export_volume = _command(pb.ExportVolumeRequest, pb.VolumeAnswer, what="volume's data")
     import_volume = _duplex(pb.ImportVolumeRequest, pb.VolumeAnswer)
     remove_volume = _command(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
+    check_mounts = _collect(pb.CheckMountsRequest, pb.CheckedMounts, what="nodes' answers")
     restore_volume = _command(pb.RestoreVolumeRequest, pb.RestoreVolumeResponse, what="restore's result")
     load_volume = _duplex(pb.LoadVolumeRequest, pb.RestoreVolumeResponse)
     move_volume = _command(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")

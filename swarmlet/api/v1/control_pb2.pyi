@@ -2844,6 +2844,30 @@ class ImportVolumeRequest(_message.Message):
 Global___ImportVolumeRequest: _TypeAlias = ImportVolumeRequest  # noqa: Y015
 
 @_typing.final
+class CheckMountsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def check(self) -> _operations_pb2.MountsCheck: ...
+    def __init__(
+        self,
+        *,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        check: _operations_pb2.MountsCheck | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "node_ids", b"node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckMountsRequest: _TypeAlias = CheckMountsRequest  # noqa: Y015
+
+@_typing.final
 class RemoveVolumeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -286,6 +286,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveVolumeRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
                 _registered_method=True)
+        self.CheckMounts = channel.unary_stream(
+                '/swarmlet.v1.Control/CheckMounts',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CheckMountsRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.CheckedMounts.FromString,
+                _registered_method=True)
         self.MoveVolume = channel.unary_stream(
                 '/swarmlet.v1.Control/MoveVolume',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.MoveVolumeRequest.SerializeToString,
@@ -721,6 +726,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckMounts(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def MoveVolume(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1130,6 +1141,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveVolume,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveVolumeRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.SerializeToString,
+            ),
+            'CheckMounts': grpc.unary_stream_rpc_method_handler(
+                    servicer.CheckMounts,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CheckMountsRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.CheckedMounts.SerializeToString,
             ),
             'MoveVolume': grpc.unary_stream_rpc_method_handler(
                     servicer.MoveVolume,
@@ -2612,6 +2628,33 @@ class Control:
             '/swarmlet.v1.Control/RemoveVolume',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveVolumeRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckMounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/CheckMounts',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CheckMountsRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.CheckedMounts.FromString,
             options,
             channel_credentials,
             insecure,

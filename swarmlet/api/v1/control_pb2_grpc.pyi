@@ -98,6 +98,7 @@ class ControlStub:
     ExportVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.ExportVolumeRequest, _operations_pb2.VolumeAnswer]
     ImportVolume: _grpc.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]
     RemoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]
+    CheckMounts: _grpc.UnaryStreamMultiCallable[_control_pb2.CheckMountsRequest, _operations_pb2.CheckedMounts]
     MoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]
     RestoreVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]
     LoadVolume: _grpc.StreamStreamMultiCallable[_control_pb2.LoadVolumeRequest, _control_pb2.RestoreVolumeResponse]
@@ -179,6 +180,7 @@ class ControlAsyncStub(ControlStub):
     ExportVolume: _aio.UnaryStreamMultiCallable[_control_pb2.ExportVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     ImportVolume: _aio.StreamStreamMultiCallable[_control_pb2.ImportVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     RemoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
+    CheckMounts: _aio.UnaryStreamMultiCallable[_control_pb2.CheckMountsRequest, _operations_pb2.CheckedMounts]  # type: ignore[assignment]
     MoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]  # type: ignore[assignment]
     RestoreVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     LoadVolume: _aio.StreamStreamMultiCallable[_control_pb2.LoadVolumeRequest, _control_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
@@ -557,6 +559,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_operations_pb2.VolumeAnswer], _abc.AsyncIterator[_operations_pb2.VolumeAnswer]]: ...
+
+    @_abc_1.abstractmethod
+    def CheckMounts(
+        self,
+        request: _control_pb2.CheckMountsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_operations_pb2.CheckedMounts], _abc.AsyncIterator[_operations_pb2.CheckedMounts]]: ...
 
     @_abc_1.abstractmethod
     def MoveVolume(

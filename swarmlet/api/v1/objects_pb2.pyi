@@ -77,6 +77,34 @@ REACHABILITY_UNREACHABLE: Reachability.ValueType  # 1
 REACHABILITY_REACHABLE: Reachability.ValueType  # 2
 Global___Reachability: _TypeAlias = Reachability  # noqa: Y015
 
+class _FolderWrites:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FolderWritesEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FolderWrites.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FOLDER_WRITES_UNSPECIFIED: _FolderWrites.ValueType  # 0
+    """Nothing, or the node cannot tell, as those of 0.11."""
+    FOLDER_WRITES_SCRATCH: _FolderWrites.ValueType  # 1
+    """Only caches, logs and pid files."""
+    FOLDER_WRITES_DATA: _FolderWrites.ValueType  # 2
+    """Data that was there when the daemon first looked."""
+    FOLDER_WRITES_NEW_DATA: _FolderWrites.ValueType  # 3
+    """Data that has appeared since."""
+
+class FolderWrites(_FolderWrites, metaclass=_FolderWritesEnumTypeWrapper):
+    """What tasks have written to a node's copy of a project's folder."""
+
+FOLDER_WRITES_UNSPECIFIED: FolderWrites.ValueType  # 0
+"""Nothing, or the node cannot tell, as those of 0.11."""
+FOLDER_WRITES_SCRATCH: FolderWrites.ValueType  # 1
+"""Only caches, logs and pid files."""
+FOLDER_WRITES_DATA: FolderWrites.ValueType  # 2
+"""Data that was there when the daemon first looked."""
+FOLDER_WRITES_NEW_DATA: FolderWrites.ValueType  # 3
+"""Data that has appeared since."""
+Global___FolderWrites: _TypeAlias = FolderWrites  # noqa: Y015
+
 class _DownCause:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1214,12 +1242,17 @@ class VolumeInventory(_message.Message):
     EMPTY_FIELD_NUMBER: _builtins.int
     IMPORTED_FIELD_NUMBER: _builtins.int
     WAS_COMPLETE_FIELD_NUMBER: _builtins.int
+    CHECKS_MOUNTS_FIELD_NUMBER: _builtins.int
+    FILLED_PATHS_FIELD_NUMBER: _builtins.int
+    EMPTY_PATHS_FIELD_NUMBER: _builtins.int
     is_complete: _builtins.bool
     """False where there are too many to report, and for versions that report none."""
     keeps_folders: _builtins.bool
     """Whether the daemon can lay a project's files into the engine's volumes."""
     was_complete: _builtins.bool
     """Set by the leader while it keeps an earlier, complete list, because the node's new daemon has none yet."""
+    checks_mounts: _builtins.bool
+    """Whether the node answers a MountsCheck, and reports on SessionInfo.watched_paths."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1256,6 +1289,12 @@ class VolumeInventory(_message.Message):
     def imported(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImportedVolume]:
         """Those of `names` that `volume import` has made."""
 
+    @_builtins.property
+    def filled_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of the host's paths that the node was asked about: those that have a file, and the missing or empty ones."""
+
+    @_builtins.property
+    def empty_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1272,10 +1311,13 @@ class VolumeInventory(_message.Message):
         empty: _abc.Iterable[_builtins.str] | None = ...,
         imported: _abc.Iterable[Global___ImportedVolume] | None = ...,
         was_complete: _builtins.bool = ...,
+        checks_mounts: _builtins.bool = ...,
+        filled_paths: _abc.Iterable[_builtins.str] | None = ...,
+        empty_paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty", b"empty", "folders", b"folders", "imported", b"imported", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "local_mounts", b"local_mounts", "names", b"names", "remote", b"remote", "shared_mounts", b"shared_mounts", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten", "was_complete", b"was_complete"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_mounts", b"checks_mounts", "empty", b"empty", "empty_paths", b"empty_paths", "filled_paths", b"filled_paths", "folders", b"folders", "imported", b"imported", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "local_mounts", b"local_mounts", "names", b"names", "remote", b"remote", "shared_mounts", b"shared_mounts", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten", "was_complete", b"was_complete"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1318,6 +1360,7 @@ class ProjectFolder(_message.Message):
     UNRECORDED_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     KEPT_COUNT_FIELD_NUMBER: _builtins.int
+    WRITES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     is_written: _builtins.bool
     """It has a file that is not as the project sent it, or the node cannot tell."""
@@ -1325,6 +1368,7 @@ class ProjectFolder(_message.Message):
     """The project has sent more than empty folders."""
     conflict_count: _builtins.int
     kept_count: _builtins.int
+    writes: Global___FolderWrites.ValueType
     @_builtins.property
     def conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first paths where the project's new version was held back, because the folder has another."""
@@ -1348,10 +1392,11 @@ class ProjectFolder(_message.Message):
         unrecorded: _abc.Iterable[_builtins.str] | None = ...,
         kept: _abc.Iterable[_builtins.str] | None = ...,
         kept_count: _builtins.int = ...,
+        writes: Global___FolderWrites.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "has_files", b"has_files", "is_written", b"is_written", "kept", b"kept", "kept_count", b"kept_count", "name", b"name", "unrecorded", b"unrecorded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "has_files", b"has_files", "is_written", b"is_written", "kept", b"kept", "kept_count", b"kept_count", "name", b"name", "unrecorded", b"unrecorded", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1378,6 +1423,7 @@ class FolderRecord(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
     IMPORTED_FIELD_NUMBER: _builtins.int
+    COVERED_FIELD_NUMBER: _builtins.int
     uid: _builtins.int
     gid: _builtins.int
     has_files: _builtins.bool
@@ -1417,6 +1463,10 @@ class FolderRecord(_message.Message):
         server, and stay as they are.
         """
 
+    @_builtins.property
+    def covered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `mount_points` that containers still have."""
+
     def __init__(
         self,
         *,
@@ -1435,10 +1485,11 @@ class FolderRecord(_message.Message):
         generation: _builtins.str = ...,
         left: _abc.Iterable[_builtins.str] | None = ...,
         imported: _abc.Iterable[_builtins.str] | None = ...,
+        covered: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "generation", b"generation", "gid", b"gid", "has_files", b"has_files", "imported", b"imported", "kept", b"kept", "kept_count", b"kept_count", "laid", b"laid", "left", b"left", "mount_points", b"mount_points", "pending", b"pending", "tracked", b"tracked", "uid", b"uid", "unrecorded", b"unrecorded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "covered", b"covered", "generation", b"generation", "gid", b"gid", "has_files", b"has_files", "imported", b"imported", "kept", b"kept", "kept_count", b"kept_count", "laid", b"laid", "left", b"left", "mount_points", b"mount_points", "pending", b"pending", "tracked", b"tracked", "uid", b"uid", "unrecorded", b"unrecorded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4762,12 +4813,15 @@ class VolumeClaim(_message.Message):
     CHOSEN_AT_FIELD_NUMBER: _builtins.int
     UNUSED_SINCE_FIELD_NUMBER: _builtins.int
     EVICTS_TASKS_FIELD_NUMBER: _builtins.int
+    HAD_FILES_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
     evicts_tasks: _builtins.bool
     """A user has chosen this node while tasks used other copies. Set until the leader has replaced them."""
+    had_files: _builtins.bool
+    """Of a path: it had files before its first task."""
     database: _builtins.str
     """The name of the service, if the claim was made only because that is a database. From feature level 11 on."""
     @_builtins.property
@@ -4819,11 +4873,12 @@ class VolumeClaim(_message.Message):
         chosen_at: _timestamp_pb2.Timestamp | None = ...,
         unused_since: _timestamp_pb2.Timestamp | None = ...,
         evicts_tasks: _builtins.bool = ...,
+        had_files: _builtins.bool = ...,
         database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "database", b"database", "evicts_tasks", b"evicts_tasks", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "database", b"database", "evicts_tasks", b"evicts_tasks", "had_files", b"had_files", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

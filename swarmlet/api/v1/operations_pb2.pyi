@@ -598,6 +598,7 @@ class VolumeCall(_message.Message):
     MARK_FIELD_NUMBER: _builtins.int
     UNMARK_FIELD_NUMBER: _builtins.int
     INSTALL_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     move_id: _builtins.str
     """Set for the steps of a move: nothing may write to the volume, both sides answer with a checksum,
@@ -618,6 +619,10 @@ class VolumeCall(_message.Message):
 
     @_builtins.property
     def install(self) -> Global___VolumeInstall: ...
+    @_builtins.property
+    def check(self) -> Global___MountsCheck:
+        """Needs no `name`."""
+
     def __init__(
         self,
         *,
@@ -630,16 +635,134 @@ class VolumeCall(_message.Message):
         mark: _objects_pb2.VolumeMark | None = ...,
         unmark: _builtins.str = ...,
         install: Global___VolumeInstall | None = ...,
+        check: Global___MountsCheck | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "install", b"install", "mark", b"mark", "operation", b"operation", "receive", b"receive", "remove", b"remove", "unmark", b"unmark"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "export", b"export", "inspect", b"inspect", "install", b"install", "mark", b"mark", "operation", b"operation", "receive", b"receive", "remove", b"remove", "unmark", b"unmark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "install", b"install", "mark", b"mark", "move_id", b"move_id", "name", b"name", "operation", b"operation", "receive", b"receive", "remove", b"remove", "unmark", b"unmark"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "export", b"export", "inspect", b"inspect", "install", b"install", "mark", b"mark", "move_id", b"move_id", "name", b"name", "operation", b"operation", "receive", b"receive", "remove", b"remove", "unmark", b"unmark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["inspect", "export", "receive", "remove", "mark", "unmark", "install"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["inspect", "export", "receive", "remove", "mark", "unmark", "install", "check"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
 Global___VolumeCall: _TypeAlias = VolumeCall  # noqa: Y015
+
+@_typing.final
+class MountsCheck(_message.Message):
+    """Asks a node what a deployment would find there. Changes nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOLDERS_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def folders(self) -> _containers.RepeatedCompositeFieldContainer[Global___FolderCheck]: ...
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Paths of the host."""
+
+    def __init__(
+        self,
+        *,
+        folders: _abc.Iterable[Global___FolderCheck] | None = ...,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folders", b"folders", "paths", b"paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MountsCheck: _TypeAlias = MountsCheck  # noqa: Y015
+
+@_typing.final
+class FolderCheck(_message.Message):
+    """A project's folder as a deployment would leave it. Paths begin with a slash."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    COPIED_FIELD_NUMBER: _builtins.int
+    IS_SINGLE_FILE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Of its volume."""
+    is_single_file: _builtins.bool
+    """Whether tasks mount its only file, which they can empty but not remove."""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___FolderEntry]: ...
+    @_builtins.property
+    def copied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The paths of which each task gets a copy, so that what was written there is no data."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        entries: _abc.Iterable[Global___FolderEntry] | None = ...,
+        copied: _abc.Iterable[_builtins.bytes] | None = ...,
+        is_single_file: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied", "entries", b"entries", "is_single_file", b"is_single_file", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FolderCheck: _TypeAlias = FolderCheck  # noqa: Y015
+
+@_typing.final
+class FolderEntry(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    path: _builtins.bytes
+    fingerprint: _builtins.str
+    """As in FolderRecord; empty if the deployment removes the entry."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.bytes = ...,
+        fingerprint: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FolderEntry: _TypeAlias = FolderEntry  # noqa: Y015
+
+@_typing.final
+class CheckedMounts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    FOLDERS_FIELD_NUMBER: _builtins.int
+    FILLED_PATHS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """Set by the leader."""
+    @_builtins.property
+    def folders(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.ProjectFolder]:
+        """Their `conflicts` are the entries that both the deployment and a task change."""
+
+    @_builtins.property
+    def filled_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        folders: _abc.Iterable[_objects_pb2.ProjectFolder] | None = ...,
+        filled_paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filled_paths", b"filled_paths", "folders", b"folders", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckedMounts: _TypeAlias = CheckedMounts  # noqa: Y015
 
 @_typing.final
 class VolumeInstall(_message.Message):
@@ -765,6 +888,7 @@ class VolumeAnswer(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     IS_DONE_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """The next part of a tar archive."""
     warning: _builtins.str
@@ -773,6 +897,8 @@ class VolumeAnswer(_message.Message):
     checksum: _builtins.str
     @_builtins.property
     def facts(self) -> Global___VolumeFacts: ...
+    @_builtins.property
+    def checked(self) -> Global___CheckedMounts: ...
     def __init__(
         self,
         *,
@@ -781,10 +907,11 @@ class VolumeAnswer(_message.Message):
         warning: _builtins.str = ...,
         is_done: _builtins.bool = ...,
         checksum: _builtins.str = ...,
+        checked: Global___CheckedMounts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "facts", b"facts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "data", b"data", "facts", b"facts", "is_done", b"is_done", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "checksum", b"checksum", "data", b"data", "facts", b"facts", "is_done", b"is_done", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,4 +1,4 @@
-"""Operations on a volume's data, which need its node: export, import and removal."""
+"""Operations on a volume's data, which need its node: export, import, removal, and checks before a deployment."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
 from swarmlet.api.taskstate import is_desired, is_occupying
-from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError, request_all
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, find_host, key_of
 from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path
@@ -147,6 +147,19 @@ async def import_volume(
                     f'"swarmlet volume claim --force {key.name} {view.hostname(node.id)}"'
                 )
             yield response
+
+
+async def check_mounts(
+    view: Tables, agents: AgentCaller, request: pb.CheckMountsRequest
+) -> AsyncGenerator[pb.CheckedMounts, None]:
+    """Yields what a deployment would find on each of the nodes. A node that does not answer is left out."""
+    node_ids = [node_id for node_id in dict.fromkeys(request.node_ids) if view.nodes.get(node_id) is not None]
+    call = pb.AgentCall(volume=pb.VolumeCall(check=request.check))
+    async with aclosing(request_all(agents, node_ids, call)) as responses:
+        async for node_id, response in responses:
+            if not isinstance(response, SwarmletError):
+                response.volume.checked.node_id = node_id
+                yield response.volume.checked
 
 
 async def remove_volume(
