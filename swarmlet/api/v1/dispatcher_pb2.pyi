@@ -1791,6 +1791,7 @@ class NetworkReport(_message.Message):
     UNDERLAY_INTERFACE_FIELD_NUMBER: _builtins.int
     FILTERED_FRAMES_FIELD_NUMBER: _builtins.int
     WITHOUT_FILTER_FIELD_NUMBER: _builtins.int
+    FILTER_ACCEPTS_ALL_NODES_FIELD_NUMBER: _builtins.int
     examination_id: _builtins.str
     without_overlays: _builtins.str
     """As EngineDescription has them."""
@@ -1808,6 +1809,8 @@ class NetworkReport(_message.Message):
     """The VXLAN packets that it dropped during its probes, since they came from no node's address."""
     without_filter: _builtins.str
     """Why the host cannot filter such packets; empty if it can."""
+    filter_accepts_all_nodes: _builtins.bool
+    """Every other node with overlays has answered a probe, and the overlay filter would have dropped no packet meanwhile."""
     @_builtins.property
     def began(self) -> _timestamp_pb2.Timestamp:
         """By the node's own clock."""
@@ -1852,10 +1855,11 @@ class NetworkReport(_message.Message):
         underlay_interface: _builtins.str = ...,
         filtered_frames: _builtins.int = ...,
         without_filter: _builtins.str = ...,
+        filter_accepts_all_nodes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "ended", b"ended"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ports", b"asked_ports", "balancer", b"balancer", "began", b"began", "ended", b"ended", "errors", b"errors", "examination_id", b"examination_id", "faults", b"faults", "filtered_frames", b"filtered_frames", "names", b"names", "networks", b"networks", "nodes", b"nodes", "ports", b"ports", "ports_left_out", b"ports_left_out", "probes", b"probes", "probes_left_out", b"probes_left_out", "underlay_interface", b"underlay_interface", "underlay_mtu", b"underlay_mtu", "without_filter", b"without_filter", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ports", b"asked_ports", "balancer", b"balancer", "began", b"began", "ended", b"ended", "errors", b"errors", "examination_id", b"examination_id", "faults", b"faults", "filter_accepts_all_nodes", b"filter_accepts_all_nodes", "filtered_frames", b"filtered_frames", "names", b"names", "networks", b"networks", "nodes", b"nodes", "ports", b"ports", "ports_left_out", b"ports_left_out", "probes", b"probes", "probes_left_out", b"probes_left_out", "underlay_interface", b"underlay_interface", "underlay_mtu", b"underlay_mtu", "without_filter", b"without_filter", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

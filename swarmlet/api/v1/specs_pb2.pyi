@@ -2958,6 +2958,7 @@ class ClusterSpec(_message.Message):
     IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
     PUBLISH_IPV6_FIELD_NUMBER: _builtins.int
     OVERLAY_FILTER_FIELD_NUMBER: _builtins.int
+    IS_OVERLAY_FILTER_SET_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
     ROUTER_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
@@ -2966,6 +2967,8 @@ class ClusterSpec(_message.Message):
     """Ports that are published on all addresses are published on those of IPv6 too."""
     overlay_filter: _builtins.bool
     """Nodes accept VXLAN packets for overlays only from the addresses of nodes."""
+    is_overlay_filter_set: _builtins.bool
+    """Somebody has given `overlay_filter` its value, so an upgrade leaves it alone."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -3007,13 +3010,14 @@ class ClusterSpec(_message.Message):
         image_cleanup: Global___ImageCleanup | None = ...,
         publish_ipv6: _builtins.bool = ...,
         overlay_filter: _builtins.bool = ...,
+        is_overlay_filter_set: _builtins.bool = ...,
         acme: Global___ACMEConfig | None = ...,
         router: Global___RouterConfig | None = ...,
         backup: Global___BackupConfig | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "backup", b"backup", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "orchestration", b"orchestration", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "backup", b"backup", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "overlay_filter", b"overlay_filter", "publish_ipv6", b"publish_ipv6", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_privileges", b"allowed_privileges", "backup", b"backup", "ca_config", b"ca_config", "dispatcher", b"dispatcher", "encryption_config", b"encryption_config", "image_cleanup", b"image_cleanup", "is_overlay_filter_set", b"is_overlay_filter_set", "labels", b"labels", "name", b"name", "orchestration", b"orchestration", "overlay_filter", b"overlay_filter", "publish_ipv6", b"publish_ipv6", "raft", b"raft", "router", b"router", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
