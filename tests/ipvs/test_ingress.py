@@ -46,6 +46,7 @@ from tests.network.ingress.ingress_contract import (
     test_large_answers_fit_the_smaller_packets_of_the_ingress_network,
     test_one_port_may_preserve_the_source_and_another_not,
     test_one_port_of_a_client_reaches_the_same_task_through_two_nodes,
+    test_one_port_of_a_client_reaches_two_ports_with_one_target,
     test_rules_in_the_docker_user_chain_apply_to_published_ports,
     test_sctp_is_published,
     test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames,
@@ -97,6 +98,7 @@ __all__ = [
     "test_large_answers_fit_the_smaller_packets_of_the_ingress_network",
     "test_one_port_may_preserve_the_source_and_another_not",
     "test_one_port_of_a_client_reaches_the_same_task_through_two_nodes",
+    "test_one_port_of_a_client_reaches_two_ports_with_one_target",
     "test_rules_in_the_docker_user_chain_apply_to_published_ports",
     "test_sctp_is_published",
     "test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames",
@@ -163,6 +165,25 @@ async def test_connections_survive_changes_of_other_ports(built: Mesh) -> None:
             await built.publish(built.port(PORT, "red"), *ports)
             assert again(held)[0] == "red"
         assert again(idle)[0] == "red"
+
+
+async def test_connections_survive_when_a_second_port_gets_their_target_and_loses_it(built: Mesh) -> None:
+    port, requested = built.port(PORT, "red"), built.address_of("one")
+    await built.publish(port)
+    with built.client.connect(requested, PORT) as earlier:
+        await built.publish(port, built.port(PORT + 1, "red"))
+        with built.client.connect(requested, PORT) as later:
+            assert again(earlier)[0] == again(later)[0] == "red"
+            assert (await built.publish(port, built.port(PORT + 1, "red"), verify=True))["one"] == 0
+            counted = await built.nodes["one"].ingress.traffic({f"{PORT}/tcp": "web"})
+            assert counted["web", f"{PORT}/tcp"].connections == 1
+
+            await built.publish(port)
+            assert again(earlier)[0] == again(later)[0] == "red"
+
+            await built.publish(built.port(PORT, "green"))
+            with pytest.raises(ConnectionResetError):
+                again(later)
 
 
 @pytest.mark.parametrize(

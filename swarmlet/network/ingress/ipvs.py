@@ -13,19 +13,30 @@ so the kernel itself refuses it. A service whose tasks all drain refuses new con
 therefore not rate-limited here. UDP has no connections to keep, so a draining task gets no more datagrams.
 
 Deleting a service cuts its connections, so that of a port that is no longer published stays for a while.
+
+IPVS finds the connection of a response by the task's and the client's address and port, and never changes a
+client's port. So it mixes up two connections from one port of a client to two published ports with one
+target. Conntrack gives the second another port, so nftables balances such ports. Their IPVS services stay,
+for the connections that began earlier.
 """
 
 from __future__ import annotations
 
 import socket
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
+import structlog
+
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
+from swarmlet.network.ingress.nftables import DnatBesideIpvs
 from swarmlet.network.ingress.policy_routing import IptablesReturns, self_test
 from swarmlet.network.netfilter.iptables import Iptables, Rules
 from swarmlet.network.netlink import ipvs as ipvs_netlink
@@ -56,6 +67,8 @@ LINGER_SECONDS = 60.0
 _ICMP_RATE_LIMIT = Path("/proc/sys/net/ipv4/icmp_ratelimit")
 
 Services = Mapping[PortService, KernelService]
+
+log = structlog.get_logger(__name__)
 
 
 class _Rules:
@@ -91,6 +104,8 @@ class _Rules:
 class _InnerRules:
     def __init__(self) -> None:
         self._rules = _Rules()
+        self._dnat = DnatBesideIpvs()
+        self._dnat_error = ""
         self._services: Services | None = None
         self._lingering: dict[PortService, float] = {}
         """Services of ports that are no longer published, each with the time when it is deleted."""
@@ -124,7 +139,17 @@ class _InnerRules:
         rules = _inner_rules(node_address, segment_bytes_max)
         broken += self._rules.write(rules, _preserved(ports.values()), verify=verify)
         self._services = desired
-        return broken
+        return broken + self._write_dnat(_with_shared_targets(ports), verify=verify)
+
+    def _write_dnat(self, ports: Forwards, *, verify: bool) -> int:
+        """Has nftables balance these ports, and returns the number of repairs. Without it, IPVS does."""
+        try:
+            return self._dnat.write(ports, verify=verify)
+        except FailedPrecondition as error:
+            if ports and str(error) != self._dnat_error:
+                self._dnat_error = str(error)
+                log.warning("calls to ports with one target can hang without nftables", reason=str(error))
+            return 0
 
     def _linger(self, written_services: Services, ports: Forwards) -> Services:
         """Returns the services of recently unpublished ports, with weight 0, to keep their connections."""
@@ -145,10 +170,12 @@ class _InnerRules:
 
     def traffic(self) -> Mapping[str, Traffic]:
         with IpvsSocket() as ipvs:
-            return ipvs.port_traffic()
+            return {**ipvs.port_traffic(), **self._dnat.traffic()}
 
     def remove(self) -> None:
         self._services = None
+        with suppress(FailedPrecondition):
+            self._dnat.remove()
         self._rules.remove(_INNER_TABLES)
         with IpvsSocket() as ipvs:
             ipvs.run(ipvs_netlink.delete_service(service) for service in _present())
@@ -199,6 +226,17 @@ def _preserved(ports: Iterable[Forward]) -> dict[Port, int]:
     here = IPv4Network(INNER_END.ip)
     return {
         Port(here, port.protocol_number, port.number): _PRESERVED for port in ports if port.preserves_source
+    }
+
+
+def _with_shared_targets(ports: Forwards) -> Forwards:
+    """Returns the ports that lead to the same port of a task as another one does."""
+    port_counts = Counter((port.protocol, backend) for port in ports.values() for backend in port.backends)
+    shared_targets = {target for target, count in port_counts.items() if count > 1}
+    return {
+        key: port
+        for key, port in ports.items()
+        if shared_targets and any((port.protocol, backend) in shared_targets for backend in port.backends)
     }
 
 

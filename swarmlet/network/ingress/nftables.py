@@ -34,6 +34,7 @@ from swarmlet.network.netfilter.ruletable import (
 from swarmlet.network.traffic import Traffic
 
 TABLE = "swarmlet_ingress"
+_TABLE_BESIDE_IPVS = "swarmlet_shared_targets"
 _PRESERVED = "0x1"
 PROTOCOLS = "{ tcp, udp, sctp }"
 COUNTED = ("connections", "received", "sent")
@@ -43,23 +44,7 @@ COUNTED = ("connections", "received", "sent")
 def ingress_rules(link: str, interface: str, node_address: IPv4Address | None, segment_bytes_max: int) -> str:
     """Returns the ingress namespace's fixed nft commands. `InnerRules.write` describes the arguments."""
     commands = [
-        "add map ip TABLE ports { type inet_proto . inet_service : verdict; }",
-        "add set ip TABLE preserved { type inet_proto . inet_service; }",
-        *(f"add set ip TABLE {name} {{ type inet_proto . inet_service; counter; }}" for name in COUNTED),
-        "add chain ip TABLE arriving { type nat hook prerouting priority -100; }",
-        # Conntrack takes a connection that it has forgotten for a new one. Balanced again, it would live on
-        # if round-robin chose the same task. This leaves it to `refuse`.
-        "add rule ip TABLE arriving tcp flags & syn == 0 accept",
-        f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @preserved '
-        f"ct mark set {_PRESERVED}",
-        f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @connections',
-        f'add rule ip TABLE arriving iifname "{link}" meta l4proto {PROTOCOLS} '
-        "meta l4proto . th dport vmap @ports",
-        # Where packets have the published port: before DNAT, and after it was undone.
-        "add chain ip TABLE incoming { type filter hook prerouting priority -150; }",
-        f'add rule ip TABLE incoming iifname "{link}" meta l4proto . th dport @received',
-        "add chain ip TABLE outgoing { type filter hook postrouting priority 110; }",
-        f'add rule ip TABLE outgoing oifname "{link}" meta l4proto . th sport @sent',
+        *_balancing_commands(link),
         # No packets are meant for this namespace itself: those that still arrive have no backend.
         "add chain ip TABLE refuse { type filter hook input priority 0; }",
         # Except the answers to the daemon's own sockets here, which serve IPv6 clients.
@@ -83,6 +68,29 @@ def ingress_rules(link: str, interface: str, node_address: IPv4Address | None, s
             f'add rule ip TABLE own oifname "{interface}" ct mark != {_PRESERVED} snat to {node_address}',
         ]
     return in_table(*commands)
+
+
+def _balancing_commands(link: str) -> list[str]:
+    """Returns the nft commands that choose a task for each new connection, and count the traffic."""
+    return [
+        "add map ip TABLE ports { type inet_proto . inet_service : verdict; }",
+        "add set ip TABLE preserved { type inet_proto . inet_service; }",
+        *(f"add set ip TABLE {name} {{ type inet_proto . inet_service; counter; }}" for name in COUNTED),
+        "add chain ip TABLE arriving { type nat hook prerouting priority -100; }",
+        # Conntrack takes a connection that it has forgotten for a new one. Balanced again, it would live on
+        # if round-robin chose the same task. This leaves it to `refuse`.
+        "add rule ip TABLE arriving tcp flags & syn == 0 accept",
+        f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @preserved '
+        f"ct mark set {_PRESERVED}",
+        f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @connections',
+        f'add rule ip TABLE arriving iifname "{link}" meta l4proto {PROTOCOLS} '
+        "meta l4proto . th dport vmap @ports",
+        # Where packets have the published port: before DNAT, and after it was undone.
+        "add chain ip TABLE incoming { type filter hook prerouting priority -150; }",
+        f'add rule ip TABLE incoming iifname "{link}" meta l4proto . th dport @received',
+        "add chain ip TABLE outgoing { type filter hook postrouting priority 110; }",
+        f'add rule ip TABLE outgoing oifname "{link}" meta l4proto . th sport @sent',
+    ]
 
 
 def ingress_chains() -> RoundRobinChains[str, Forward]:
@@ -157,20 +165,56 @@ class _InnerRules:
         return self._table.write(rules, balanced, verify=verify)
 
     def traffic(self) -> Mapping[str, Traffic]:
-        begun, received, sent = (self._table.counted(name) for name in COUNTED)
-        # A port whose counters another program has removed is left out until the next repair.
-        return {
-            f"{number}/{protocol}": Traffic(
-                begun[protocol, number][0], *received[protocol, number], *sent[protocol, number]
-            )
-            for protocol, number in begun.keys() & received.keys() & sent.keys()
-        }
+        return _traffic(self._table)
 
     def remove(self) -> None:
         # The kernel unhooks a deleted table's chains one by one, and each works until then. So `refuse` would
         # get the connections that `arriving` no longer balances, before IPVS does.
         Nft().run(in_table("add table ip TABLE ", "add chain ip TABLE refuse", "flush chain ip TABLE refuse"))
         self._table.remove()
+
+
+class DnatBesideIpvs:
+    """Balances the new connections of some ports before IPVS sees them. IPVS's own rules do the rest."""
+
+    def __init__(self) -> None:
+        self._table: RuleTable[str, tuple[Forward, Chain]] | None = None
+        self._chains = ingress_chains()
+        self._may_exist = True
+
+    def write(self, ports: Forwards, *, verify: bool) -> int:
+        """Balances exactly these ports. Returns the number of repairs. Raises FailedPrecondition."""
+        if not ports:
+            self.remove()
+            return 0
+        self._may_exist = True
+        table, self._table = self._table or RuleTable(_TABLE_BESIDE_IPVS, ingress_elements), None
+        balanced = self._chains.assign(ports)
+        rules = in_table(*_balancing_commands(LINK_INSIDE)) + self._chains.commands
+        repaired = table.write(rules.replace(TABLE, _TABLE_BESIDE_IPVS), balanced, verify=verify)
+        self._table = table
+        return repaired
+
+    def traffic(self) -> Mapping[str, Traffic]:
+        return {} if self._table is None else _traffic(self._table)
+
+    def remove(self) -> None:
+        """Removes the table, also a predecessor's. Raises FailedPrecondition."""
+        if self._may_exist:
+            self._table = None
+            RuleTable(_TABLE_BESIDE_IPVS, ingress_elements).remove()
+            self._may_exist = False
+
+
+def _traffic(table: RuleTable[str, tuple[Forward, Chain]]) -> dict[str, Traffic]:
+    begun, received, sent = (table.counted(name) for name in COUNTED)
+    # A port whose counters another program has removed is left out until the next repair.
+    return {
+        f"{number}/{protocol}": Traffic(
+            begun[protocol, number][0], *received[protocol, number], *sent[protocol, number]
+        )
+        for protocol, number in begun.keys() & received.keys() & sent.keys()
+    }
 
 
 NFTABLES = PortBackend("nftables", _InnerRules, try_returns=partial(self_test, NftablesReturns))

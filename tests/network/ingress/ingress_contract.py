@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -78,6 +79,21 @@ async def test_one_port_of_a_client_reaches_the_same_task_through_two_nodes(buil
     with from_port(built, 40_000, "one") as first, from_port(built, 40_000, "two") as second:
         for connection in (first, second, first):
             assert again(connection) == ("red", built.client.host.address)
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+@pytest.mark.parametrize("preserves_source", [False, True])
+async def test_one_port_of_a_client_reaches_two_ports_with_one_target(
+    built: Mesh, protocol: str, preserves_source: bool
+) -> None:
+    first_port = replace(built.port(PORT, "red", preserves_source=preserves_source), protocol=protocol)
+    await built.publish(first_port, replace(first_port, number=PORT + 1))
+    seen_address = built.client.host.address if preserves_source else str(built.nodes["one"].address.ip)
+    connect = partial(from_port, built, 30_000 + preserves_source, "one", protocol=protocol)
+
+    with connect(to=PORT) as first, connect(to=PORT + 1) as second:
+        for connection in (first, second, first, second):
+            assert again(connection) == ("red", seen_address)
 
 
 async def test_one_port_may_preserve_the_source_and_another_not(built: Mesh) -> None:
@@ -428,16 +444,16 @@ async def test_a_node_reaches_its_ports_although_its_firewall_rejects_link_local
         assert Client(host).send_request(address, PORT)[0] == "red"
 
 
-def from_port(built: Mesh, port: int, node: str) -> socket.socket:
+def from_port(built: Mesh, port: int, node: str, *, to: int = PORT, protocol: str = "tcp") -> socket.socket:
     """A connection of the client's from this port of its own."""
 
     def connect() -> socket.socket:
-        connection = socket.socket()
+        connection = socket.socket(type=socket.SOCK_DGRAM if protocol == "udp" else socket.SOCK_STREAM)
         connection.settimeout(RESPONSE_TIMEOUT_SECONDS)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             connection.bind(("", port))
-            connection.connect((built.address_of(node), PORT))
+            connection.connect((built.address_of(node), to))
         except BaseException:
             connection.close()
             raise

@@ -3,9 +3,11 @@
 from ipaddress import IPv4Address, IPv4Network
 from socket import IPPROTO_TCP, IPPROTO_UDP
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.ingress import ipvs
 from swarmlet.network.ingress.backend import Forward
 from swarmlet.network.ingress.ipvs import IPVS, LINGER_SECONDS
@@ -23,9 +25,11 @@ WEB, DNS = PortService(IPPROTO_TCP, INNER_END.ip, 80), PortService(IPPROTO_UDP, 
 @pytest.fixture
 def kernel(monkeypatch, tmp_path):
     kernel = Kernel(monkeypatch, ipvs)
+    kernel.dnat = Mock(**{"write.return_value": 0, "traffic.return_value": {}})
     kernel.icmp_limit = tmp_path / "icmp_ratelimit"
     kernel.icmp_limit.write_text("1000\n")
     monkeypatch.setattr(ipvs, "_ICMP_RATE_LIMIT", kernel.icmp_limit)
+    monkeypatch.setattr(ipvs, "DnatBesideIpvs", lambda: kernel.dnat)
     return kernel
 
 
@@ -35,6 +39,22 @@ def ports(*forwards):
 
 def write(rules, *forwards, verify=False):
     return rules.write(OWN, 1410, ports(*forwards), verify=verify)
+
+
+def test_only_ports_with_one_target_are_left_to_nftables(kernel):
+    shared = Forward("tcp", 80, [A]), Forward("tcp", 81, [], [A])
+
+    write(IPVS.inside(), *shared, Forward("udp", 80, [A]), Forward("tcp", 82, [B]))
+
+    kernel.dnat.write.assert_called_once_with(ports(*shared), verify=False)
+
+
+def test_without_nftables_ipvs_balances_ports_with_one_target(kernel):
+    kernel.dnat.write.side_effect = FailedPrecondition("libnftables is missing")
+
+    assert write(IPVS.inside(), Forward("tcp", 80, [A]), Forward("tcp", 81, [A])) == 0
+
+    assert kernel.services[WEB].backends.keys() == {A}
 
 
 def test_a_draining_task_keeps_its_connections_but_gets_no_datagrams(kernel):
