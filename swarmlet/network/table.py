@@ -86,10 +86,15 @@ class EndpointTable:
         """Whether some node's daemon, and not its kernel, may forward the service's published ports."""
         return self._has_proxying_node or any(map(self.needs_relay, service.endpoints))
 
+    @cached_property
+    def may_have_relays(self) -> bool:
+        """Whether some node may listen on a relay, now or as soon as a port is published."""
+        return self._has_proxying_node or any(map(self.may_be_proxied, self.publishing))
+
     def may_be_node(self, address: str) -> bool:
         """Whether packets from this IP address come from a node. An older leader leaves that unknown."""
         ip = _parse_ip(address)
-        return self.nodes_without_overlays is None or ip.is_loopback or ip in self._node_ips
+        return self.nodes_without_overlays is None or ip.is_loopback or ip in self.node_ips
 
     @cached_property
     def _has_proxying_node(self) -> bool:
@@ -99,7 +104,8 @@ class EndpointTable:
         return not all(node.publishes_in_kernel for node in self.nodes.values())
 
     @cached_property
-    def _node_ips(self) -> set[IPv4Address | IPv6Address]:
+    def node_ips(self) -> set[IPv4Address | IPv6Address]:
+        """All known addresses of all nodes."""
         node_ips = set()
         for node in (*self.nodes.values(), *(self.nodes_without_overlays or {}).values()):
             for address in (node.address, *node.other_addresses):

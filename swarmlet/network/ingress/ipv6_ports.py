@@ -3,8 +3,8 @@
     client -> [::]:published port -> this process -> a socket in the node's ingress namespace -> the task
 
 The kernel cannot translate between the families, and most servers listen on IPv4 only. Forwarding packets
-would also make the host an IPv6 router, which ignores advertisements. So nothing is changed on the host, and
-both balancers work alike.
+would also make the host an IPv6 router, which ignores advertisements. So the host's routing is not changed,
+and both balancers work alike.
 
 The task is reached over IPv4, and sees the node. With source=preserve it is tried over IPv6 first, from a
 transparent socket that has the client's address; `ipv6_returns` is the task's side of that.
@@ -33,6 +33,7 @@ from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.links import find_link
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.proxy.backends import Backend, PublishedPort, Route
+from swarmlet.network.proxy.firewall import ProxyFirewall
 from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal, refusal_of
 from swarmlet.network.proxy.server import Listeners, Place
 from swarmlet.network.table import EndpointTable, ServiceReader
@@ -48,10 +49,10 @@ _GLOBAL_SCOPE = "00"
 class Ipv6Ports:
     """The IPv6 side of the ports that the kernel publishes on IPv4. Only one `sync` at a time."""
 
-    def __init__(self, namespace: Path) -> None:
+    def __init__(self, namespace: Path, firewall: ProxyFirewall | None = None) -> None:
         """Prepares the listeners. `namespace` is the file that holds the node's ingress namespace."""
         self._dialer = IngressDialer(namespace)
-        self._listeners = Listeners(self._dialer)
+        self._listeners = Listeners(self._dialer, firewall=firewall)
         self._places: dict[PublishedPort, Place] = {}
         self._ingress_id: str | None = None
         self._routes: ServiceReader[Mapping[PublishedPort, Route]]

@@ -23,7 +23,7 @@ from pyroute2 import IPRoute
 
 from swarmlet.api.networks import GATEWAY_BRIDGE
 from swarmlet.network.ingress.host_firewall import DockersAddress
-from swarmlet.network.netfilter.iptables import Iptables, Rules, has_iptables
+from swarmlet.network.netfilter.iptables import USERS_CHAIN, Iptables, Rules, has_iptables
 from swarmlet.network.netlink import namespaces
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.links import Link, find_link
@@ -36,8 +36,6 @@ LINK_INSIDE, INGRESS_INSIDE = "host0", "ingress0"
 ETHERNET_MTU = 1500
 _ACTION = "a change of the ingress"
 _CHAIN = "SWARMLET-INGRESS"
-_USERS_CHAIN = "DOCKER-USER"
-"""Made by the engine. Users put their own rules for forwarded packets there, also for published ports."""
 _ISOLATING_CHAINS = ("DOCKER-ISOLATION-STAGE-1", "DOCKER-FORWARD")
 """The engine puts them in front at its start and for a new bridge. They would preempt `_host_mode_rules`."""
 _ENGINE_BRIDGES = ("docker0", "br-+")
@@ -94,7 +92,7 @@ class HostSide:
 
     def __init__(self, names: Names) -> None:
         self._names = names
-        self._iptables = Iptables(_CHAIN, "FORWARD", behind=_USERS_CHAIN, ahead_of=_ISOLATING_CHAINS)
+        self._iptables = Iptables(_CHAIN, "FORWARD", behind=USERS_CHAIN, ahead_of=_ISOLATING_CHAINS)
         self._dockers_address = DockersAddress(names.link, INNER_END.ip)
         self._forwarding_was_off = False
 

@@ -64,7 +64,7 @@ class PublishedPorts:
     def __init__(self, node_id: str, attach: Attach, embedded: PortProxy, reservation: Reservation) -> None:
         """`attach`: as for `Ingress`. `embedded`: the proxy for ports that the kernel does not publish."""
         self.embedded = embedded
-        self.ipv6 = Ipv6Ports(Names.of(node_id).namespace)
+        self.ipv6 = Ipv6Ports(Names.of(node_id).namespace, embedded.firewall)
         self._node_id = node_id
         self._attach = attach
         self._ingress: Ingress | None = None

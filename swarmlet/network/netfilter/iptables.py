@@ -24,6 +24,8 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netfilter.rulestate import RuleState, rule_state
 from swarmlet.network.virtual_services import BalancerFailed
 
+USERS_CHAIN = "DOCKER-USER"
+"""Made by the engine. Users put their own rules for forwarded packets there, also for published ports."""
 _VARIANTS = ("iptables", "iptables-nft", "iptables-legacy")
 _COMMAND_TIMEOUT_SECONDS = 60.0
 _LOCK_TIMEOUT_SECONDS = 10
@@ -113,7 +115,7 @@ class Iptables:
         preferred = sorted(_VARIANTS, key=lambda variant: not self._rules_ahead.get(variant))
         for variant in preferred if self._variant is None else (self._variant,):
             try:
-                self._restore(variant, self._replacement(variant, tables, current.get(variant, ())))
+                restore(variant, self._replacement(variant, tables, current.get(variant, ())))
             except FailedPrecondition as error:
                 # A kernel without nf_tables for IPv4 reads as empty and refuses the first write.
                 refusal = refusal or error
@@ -138,7 +140,7 @@ class Iptables:
                 table, _, chain = self._locate_chain(name)
                 text += [f"*{table}", f":{chain} - [0:0]", *self._jump_deletions(name, current)]
                 text += [f"-X {chain}", "COMMIT"]
-            self._restore(variant, "\n".join(text) + "\n")
+            restore(variant, "\n".join(text) + "\n")
         self._present = None
         return there
 
@@ -183,7 +185,7 @@ class Iptables:
         hooked: dict[str, list[str]] = defaultdict(list)
         bypassed = self._bypassed[variant] = set()
         table = ""
-        for line in _run([f"{variant}-save"], "").splitlines():
+        for line in save(variant).splitlines():
             if line.startswith("*"):
                 table = line[1:]
             elif line.startswith(f":{self._behind} "):
@@ -206,9 +208,15 @@ class Iptables:
                 self._is_misplaced |= has_own_jump != (table in bypassed)
         return frozenset(saved_rules)
 
-    def _restore(self, variant: str, text: str) -> None:
-        """Applies `text` with the variant's iptables-restore, without flushing other rules."""
-        _run([f"{variant}-restore", "--noflush", "--wait", str(_LOCK_TIMEOUT_SECONDS)], text)
+
+def save(variant: str) -> str:
+    """Returns all rules of a variant, such as "ip6tables-nft". Raises FailedPrecondition."""
+    return _run([f"{variant}-save"], "")
+
+
+def restore(variant: str, text: str) -> None:
+    """Applies `text` with the variant's iptables-restore, without flushing other rules. Raises as `save`."""
+    _run([f"{variant}-restore", "--noflush", "--wait", str(_LOCK_TIMEOUT_SECONDS)], text)
 
 
 def has_iptables() -> bool:

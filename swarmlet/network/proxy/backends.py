@@ -42,6 +42,16 @@ class PublishedPort(NamedTuple):
         return f"{self.number}/{word_of(pb.PortProtocol, self.protocol)}"
 
 
+class ListeningPort(NamedTuple):
+    """Where this process listens for the clients of a published port."""
+
+    ip_version: int
+    address: str
+    """Empty for all."""
+    protocol: str
+    number: int
+
+
 @dataclass(frozen=True)
 class Route:
     """The backends of one published port."""

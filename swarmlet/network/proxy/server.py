@@ -26,6 +26,7 @@ from swarmlet.network.proxy.backends import (
     Route,
     routes_of,
 )
+from swarmlet.network.proxy.firewall import ProxyFirewall
 from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal, probe_ports, refusals
 from swarmlet.network.proxy.tcp import WAIT_SECONDS, ClientConnection
 from swarmlet.network.proxy.udp import UdpForwarder
@@ -54,13 +55,16 @@ async def listen(
     connection: ConnectionFactory,
     *,
     dualstack: bool = False,
+    firewall: ProxyFirewall | None = None,
 ) -> tuple[Listener, int]:
     """Listens, and forwards clients to the pool's backends. Also returns the port, since 0 means any.
 
-    With `dualstack`, "::" stands for IPv4 too. Raises OSError.
+    With `dualstack`, "::" stands for IPv4 too. With a `firewall`, clients pass DOCKER-USER. Raises OSError.
     """
     if protocol == pb.PORT_PROTOCOL_UDP:
         forwarder = UdpForwarder(pool, host, port, dualstack=dualstack)
+        if firewall is not None:
+            firewall.add(forwarder.socket)
         return forwarder, forwarder.port
     sock = socket.create_server(
         (host, port),
@@ -68,6 +72,8 @@ async def listen(
         backlog=BACKLOG,
         dualstack_ipv6=dualstack and host == ALL_IPV6 and socket.has_dualstack_ipv6(),
     )
+    if firewall is not None:
+        firewall.add(sock)
     server = await asyncio.get_running_loop().create_server(
         lambda: connection(pool), sock=sock, backlog=BACKLOG, start_serving=False
     )
@@ -99,13 +105,14 @@ class Place(NamedTuple):
 
 
 class PortProxy:
-    def __init__(self, listen_address: str) -> None:
+    def __init__(self, listen_address: str, firewall: ProxyFirewall | None = None) -> None:
         """Listens on `listen_address`, e.g. "0.0.0.0", or the node's own address in a lab."""
+        self.firewall = firewall
         self._listen_address = listen_address
         self._services: Sequence[pb.ServiceEndpoints] = ()
         self._publish_ipv6 = False
         self._routes = ServiceReader(routes_of)
-        self._listeners = Listeners(everywhere=listen_address)
+        self._listeners = Listeners(everywhere=listen_address, firewall=firewall)
 
     async def apply(self, table: EndpointTable) -> None:
         """Makes listeners and backends match the table, as `table.ServiceProxy`.
@@ -186,12 +193,14 @@ class Listeners:
         *,
         everywhere: str = "",
         connection: ConnectionFactory | None = None,
+        firewall: ProxyFirewall | None = None,
     ) -> None:
         """`everywhere`: the address for ports that name none. It is an error if the host lacks that one."""
         self._dialer = dialer
         # With a dialer, IPv4 is the kernel's. Like it, refuse clients at once while there is no task.
         self._connection = connection or partial(ClientConnection, wait_seconds=0 if dialer else WAIT_SECONDS)
         self._everywhere = everywhere
+        self._firewall = firewall
         self._ports: dict[Place, _Port] = {}
         # Ports that are gone may still hold connections.
         self._closed_ports: list[_Port] = []
@@ -209,7 +218,7 @@ class Listeners:
             if listening_port is None:
                 is_everywhere = location.address == self._everywhere
                 listening_port = self._ports[location] = _Port(
-                    location, self._dialer, self._connection, is_everywhere=is_everywhere
+                    location, self._dialer, self._connection, self._firewall, is_everywhere=is_everywhere
                 )
                 opened.append(listening_port)
             listening_port.pool.update(route)
@@ -247,11 +256,18 @@ class _Port:
     """One published port: its listener and its backends."""
 
     def __init__(
-        self, location: Place, dialer: Dialer | None, connection: ConnectionFactory, *, is_everywhere: bool
+        self,
+        location: Place,
+        dialer: Dialer | None,
+        connection: ConnectionFactory,
+        firewall: ProxyFirewall | None,
+        *,
+        is_everywhere: bool,
     ) -> None:
         """`is_everywhere`: every node publishes it, not only those that have the address."""
         self.pool = BackendPool(dialer)
         self._connection = connection
+        self._firewall = firewall
         self.error = ""
         self.address = location.address
         self._is_everywhere = is_everywhere
@@ -293,7 +309,13 @@ class _Port:
             if protocol == pb.PORT_PROTOCOL_SCTP:
                 raise OSError("this node's proxy forwards TCP and UDP only")
             listener, _ = await listen(
-                protocol, self.address, number, self.pool, self._connection, dualstack=self._is_everywhere
+                protocol,
+                self.address,
+                number,
+                self.pool,
+                self._connection,
+                dualstack=self._is_everywhere,
+                firewall=self._firewall,
             )
         except OSError as error:
             if error.errno in NO_SUCH_ADDRESS and not self._is_everywhere:

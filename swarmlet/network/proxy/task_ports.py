@@ -21,6 +21,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE, Backend, BackendPool, Dialer, PublishedPort, Route
+from swarmlet.network.proxy.firewall import ProxyFirewall
 from swarmlet.network.proxy.port_probes import is_here, refusals
 from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, until_idle
 from swarmlet.network.proxy.tcp import ClientConnection
@@ -55,7 +56,7 @@ class _Ipv6Side:
 
 
 class TaskPorts:
-    def __init__(self, listen_address: str, node_address: str) -> None:
+    def __init__(self, listen_address: str, node_address: str, firewall: ProxyFirewall | None = None) -> None:
         """`listen_address`: for ports in host mode without an address, as in `PortProxy`.
 
         `node_address`: where other nodes reach this one. Ports in host mode are tried there next, in case the
@@ -65,6 +66,7 @@ class TaskPorts:
         """Takes a container's network namespace and target ports. Without it, containers see this host."""
         self._listen_address = listen_address
         self._node_address = node_address
+        self._firewall = firewall
         self._held: dict[str, _Resources] = {}
         self._ipv6: dict[str, _Ipv6Side] = {}
         self._host_ports: dict[str, list[pb.PortConfig]] = {}
@@ -118,7 +120,7 @@ class TaskPorts:
         for ipv6 in list(self._ipv6.values()):
             _release(ipv6.held)
             for pool, port in ipv6.ports if is_on else ():
-                await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
+                await self._listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
     def withdraw(self, task_id: str) -> None:
         """Stops accepting connections for the task; idempotent."""
@@ -144,7 +146,7 @@ class TaskPorts:
         if port.protocol == pb.PORT_PROTOCOL_SCTP:
             return
         if is_ipv6_only(port):
-            await _listen_if_free(held, pool, port, port.host_ip)
+            await self._listen_if_free(held, pool, port, port.host_ip)
         elif not port.host_ip:
             await self._add_ipv6(ipv6, pool, port)
 
@@ -153,7 +155,7 @@ class TaskPorts:
     ) -> None:
         """Publishes a program's port, and notes its number. Raises OSError."""
         at = host, port.published_port
-        port.published_port = await _listen(held, pool, port.protocol, at, dualstack=not port.host_ip)
+        port.published_port = await self._listen(held, pool, port.protocol, at, dualstack=not port.host_ip)
         if not port.host_ip and host == ANYWHERE:
             await self._add_ipv6(ipv6, pool, port)
 
@@ -161,7 +163,7 @@ class TaskPorts:
         """Registers a port for all IPv6 addresses, and listens there if IPv6 publishing is on."""
         ipv6.ports.append((pool, port))
         if self._publishes_ipv6:
-            await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
+            await self._listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
     async def _publish_when_listening(
         self, held: _Resources, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig
@@ -185,6 +187,42 @@ class TaskPorts:
             "a port is already in use, by the task's program or another one", port=name, task=program.task_id
         )
 
+    async def _listen_if_free(
+        self, held: _Resources, pool: BackendPool, port: pb.PortConfig, host: str
+    ) -> None:
+        """Listens on an IPv6 address, and stores the bound port in `port.published_port`.
+
+        A failure is only logged, because the engine or the task's program may listen there already.
+        """
+        try:
+            port.published_port = await self._listen(held, pool, port.protocol, (host, port.published_port))
+        except OSError as error:
+            is_usual = error.errno == errno.EADDRINUSE or (
+                host == ALL_IPV6 and error.errno in NO_SUCH_ADDRESS
+            )
+            name = str(PublishedPort(port.protocol, port.published_port))
+            (log.debug if is_usual else log.error)(
+                "cannot publish a port", port=name, on=host, error=str(error)
+            )
+
+    async def _listen(
+        self,
+        held: _Resources,
+        pool: BackendPool,
+        protocol: pb.PortProtocol.ValueType,
+        at: tuple[str, int],
+        *,
+        dualstack: bool = False,
+    ) -> int:
+        """Listens at an address of this host for one task. Returns the port. Raises OSError."""
+        # It neither waits nor asks another task: the proxy that the client came through does both.
+        connection = partial(ClientConnection, wait_seconds=0, replays=0)
+        listener, port = await listen(
+            protocol, *at, pool, connection, dualstack=dualstack, firewall=self._firewall
+        )
+        held.append(listener)
+        return port
+
 
 def address_for_others(node_address: str, listen_address: str) -> str:
     """Where to listen for other nodes. Behind a router, as in a cloud, the host lacks `node_address`."""
@@ -203,32 +241,3 @@ def _release(held: _Resources) -> None:
     while held:
         resource = held.pop()
         resource.cancel() if isinstance(resource, asyncio.Task) else resource.close()
-
-
-async def _listen_if_free(held: _Resources, pool: BackendPool, port: pb.PortConfig, host: str) -> None:
-    """Listens on an IPv6 address, and stores the bound port in `port.published_port`.
-
-    A failure is only logged, because the engine or the task's program may listen there already.
-    """
-    try:
-        port.published_port = await _listen(held, pool, port.protocol, (host, port.published_port))
-    except OSError as error:
-        is_usual = error.errno == errno.EADDRINUSE or (host == ALL_IPV6 and error.errno in NO_SUCH_ADDRESS)
-        name = str(PublishedPort(port.protocol, port.published_port))
-        (log.debug if is_usual else log.error)("cannot publish a port", port=name, on=host, error=str(error))
-
-
-async def _listen(
-    held: _Resources,
-    pool: BackendPool,
-    protocol: pb.PortProtocol.ValueType,
-    at: tuple[str, int],
-    *,
-    dualstack: bool = False,
-) -> int:
-    """Listens at an address of this host for one task. Returns the port. Raises OSError."""
-    # The connection neither waits nor asks another task: the proxy that the client came through does both.
-    connection = partial(ClientConnection, wait_seconds=0, replays=0)
-    listener, port = await listen(protocol, *at, pool, connection, dualstack=dualstack)
-    held.append(listener)
-    return port

@@ -48,23 +48,23 @@ class UdpForwarder:
         self.pool = pool
         self._flows: OrderedDict[_Client, _Flow] = OrderedDict()
         """By client; the one that was silent for longest is the first."""
-        self._socket = datagram_socket(host)
+        self.socket = datagram_socket(host)
         try:
-            if self._socket.family == socket.AF_INET6:
-                self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-                self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not dualstack)
+            if self.socket.family == socket.AF_INET6:
+                self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+                self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not dualstack)
             else:
-                self._socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-            self._socket.bind((host, port))
+                self.socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            self.socket.bind((host, port))
         except OSError:
-            self._socket.close()
+            self.socket.close()
             raise
-        self.port: int = self._socket.getsockname()[1]
-        asyncio.get_running_loop().add_reader(self._socket, self._receive)
+        self.port: int = self.socket.getsockname()[1]
+        asyncio.get_running_loop().add_reader(self.socket, self._receive)
 
     def close(self) -> None:
-        asyncio.get_running_loop().remove_reader(self._socket)
-        self._socket.close()
+        asyncio.get_running_loop().remove_reader(self.socket)
+        self.socket.close()
         for flow in list(self._flows.values()):
             flow.close()
 
@@ -97,7 +97,7 @@ class UdpForwarder:
         """Sends a backend's datagram to the client, from the address that the client sent to."""
         self._flows.move_to_end(client)
         try:
-            self._socket.sendmsg([data], [client.packet_info], 0, client.address)
+            self.socket.sendmsg([data], [client.packet_info], 0, client.address)
         except OSError as error:
             log.debug("datagram not delivered to client", error=str(error))
 
@@ -107,7 +107,7 @@ class UdpForwarder:
     def _receive(self) -> None:
         """Reads one datagram from a client, and forwards it."""
         try:
-            data, [(level, kind, info)], _, address = self._socket.recvmsg(_DATAGRAM_BYTES_MAX, 64)
+            data, [(level, kind, info)], _, address = self.socket.recvmsg(_DATAGRAM_BYTES_MAX, 64)
         except OSError:
             return
         # Without the interface's index, since answers may have to take another one.

@@ -28,6 +28,7 @@ from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.open_requests import wait_for_requests
 from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
+from swarmlet.network.proxy.firewall import ProxyFirewall
 from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.proxy.relays import Relays
 from swarmlet.network.proxy.server import PortProxy
@@ -176,8 +177,9 @@ class NodeNetwork:
 
     def __post_init__(self) -> None:
         self._table = EndpointTable()
-        self._ports = PortProxy(self.listen_address)
-        self._task_ports = TaskPorts(self.listen_address, self.node_address)
+        self._firewall = ProxyFirewall()
+        self._ports = PortProxy(self.listen_address, self._firewall)
+        self._task_ports = TaskPorts(self.listen_address, self.node_address, self._firewall)
         self._relays = Relays(RELAY_PORTS, self.listen_address, self.node_address)
         self._service_proxy: PortProxy | KernelDataplane = self._ports
 
@@ -188,6 +190,9 @@ class NodeNetwork:
         rest.
         """
         allow_open_files()
+        # The nodes of a lab share a host, and leave its firewall alone.
+        if not is_loopback(self.listen_address):
+            self._firewall.start()
         self.without_overlays = await self._try_kernel()
         if self.runtime.name == "docker":
             from swarmlet.runtime.docker.runtime import DockerRuntime
@@ -226,11 +231,13 @@ class NodeNetwork:
         if self._standalone_networks is not None:
             # Before the tasks of the same update: their networks are then created with the node's share.
             self._standalone_networks.offer(table.networks)
+        self._firewall.follow(table)
         await asyncio.gather(
             self._relays.apply(table),
             self._task_ports.publish_ipv6(table.publish_ipv6),
             self._service_proxy.apply(table),
         )
+        await self._firewall.sync()
 
     async def probe_paths(
         self, table: EndpointTable, paths: Sequence[NodePath], suspected: Collection[NodePath]
@@ -283,6 +290,7 @@ class NodeNetwork:
         """Makes a task's ports reachable from other nodes, and returns the addresses to use."""
         exposed_addresses = await self._task_ports.expose(task.id, addresses)
         await self._relays.add(task, exposed_addresses)
+        await self._firewall.sync()
         return exposed_addresses
 
     async def wait_for_requests(
@@ -304,11 +312,11 @@ class NodeNetwork:
         await self._relays.remove(task_id)
 
     def errors(self) -> Sequence[str]:
-        return [*self._service_proxy.errors(), *self._relays.errors()]
+        return [*self._service_proxy.errors(), *self._relays.errors(), *self._firewall.errors()]
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         report = await self._service_proxy.diagnose(examination)
-        report.errors.extend(self._relays.errors())
+        report.errors.extend([*self._relays.errors(), *self._firewall.errors()])
         report.without_overlays = self.without_overlays
         report.balancer = self.balancer
         return report
@@ -333,6 +341,7 @@ class NodeNetwork:
     async def clear(self) -> None:
         """Removes everything of the swarm's networks, once the node has left the swarm."""
         await self._table_updates.cancel()
+        await self._firewall.clear()
         if self._plane is None:
             return
         if self._standalone_networks is not None:
@@ -354,6 +363,7 @@ class NodeNetwork:
         await asyncio.gather(self._service_proxy.close(), self._task_ports.finish_ipv6())
         self._task_ports.close()
         self._relays.close()
+        await self._firewall.close()
 
     def _engine_called(self) -> None:
         """Checks the standalone containers again, after the engine has reported one or removed a network."""

@@ -87,7 +87,7 @@ class Node:
     is_member: bool = True
     has_daemon: bool = True
     drops_outside: bool = False
-    """Whether a rule in DOCKER-USER drops the packets of `OUTSIDE`."""
+    """Whether a rule in DOCKER-USER drops the packets of `OUTSIDE`, in both families."""
 
 
 @dataclass
@@ -200,11 +200,11 @@ class Swarm:
         service, port = self._published_at(probe)
         if not port or port.host_ip not in ("", str(probe.address)):
             return DENIED
-        # The kernel forwards IPv4 over overlays, through DOCKER-USER. The daemon passes on the rest.
+        if node.drops_outside and probe.source == OUTSIDE:
+            return DENIED
+        # The kernel forwards IPv4 over overlays. The daemon passes on the rest.
         has_overlays = all(self.nodes[host].has_overlays for host in (name, *service.nodes))
         is_forwarded = has_overlays and probe.address.version == 4
-        if is_forwarded and node.drops_outside and probe.source == OUTSIDE:
-            return DENIED
         if not is_forwarded and not node.has_daemon:
             return DENIED
         if not is_forwarded and not service.nodes:
@@ -231,12 +231,9 @@ class Swarm:
             for service, port in self.published_ports()
             if name in service.nodes and (port.protocol, port.mode) == (probe.protocol, "ingress")
         }
-        if probe.source.host in self.nodes and self.nodes[probe.source.host].is_member:
-            if not probe.source.service:
-                return targets or DENIED
-            # A limit in the manual: behind its host's NAT, a container looks like that node.
-            if probe.source.host != name:
-                return targets | REFUSED
+        source = probe.source
+        if not source.service and source.host in self.nodes and self.nodes[source.host].is_member:
+            return targets or DENIED
         return REFUSED
 
     def _published_at(self, probe):

@@ -160,8 +160,13 @@ class TableLab:
         del self.swarm.services[name]
 
     def drop_outside(self, node, *, is_on):
-        rule = f"DOCKER-USER -s {self.outside_address} -m conntrack --ctstate NEW -j DROP"
-        self.on(node, "iptables", "-I" if is_on else "-D", *rule.split())
+        # Engines before 27 make the chain for IPv4 only.
+        self.on(node, "sh", "-c", "ip6tables -S DOCKER-USER 2>&1 || ip6tables -N DOCKER-USER")
+        for program, address in zip(
+            ("iptables", "ip6tables"), _link_addresses(self.outside_address), strict=True
+        ):
+            rule = f"DOCKER-USER -s {address} -m conntrack --ctstate NEW -j DROP"
+            self.on(node, program, "-I" if is_on else "-D", *rule.split())
         self.swarm.nodes[node].drops_outside = is_on
 
     def stop_daemon(self, node):
