@@ -20,6 +20,8 @@ from swarmlet.network.table import KEEPS_CONNECTIONS
 from swarmlet.rules.services.port_targets import mesh_ports, with_targets
 
 ANYWHERE = "0.0.0.0"
+RELAY_PORTS = range(23000, 24000)
+"""For `proxy.relays`. They are below the ports that the system assigns to outgoing connections."""
 PENALTY_SECONDS = 3.0
 """How long a backend that refused a connection is tried last."""
 DRAIN_SECONDS = 1.5

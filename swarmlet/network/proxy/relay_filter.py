@@ -15,7 +15,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netfilter.ruletable import ElementKey, Elements, RuleTable, Word, address
-from swarmlet.network.proxy.task_ports import RELAY_PORTS
+from swarmlet.network.proxy.backends import RELAY_PORTS
 from swarmlet.network.table import EndpointTable
 
 TABLE = "swarmlet_relays"

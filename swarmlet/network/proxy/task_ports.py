@@ -29,8 +29,6 @@ from swarmlet.rules.services.port_targets import ALL_IPV6, is_ipv6_only
 from swarmlet.util.backoff import Backoff
 from swarmlet.util.listeners import sockets_at
 
-RELAY_PORTS = range(23000, 24000)
-"""For `proxy.relays`. They are below the ports that the system assigns to outgoing connections."""
 _EXPOSED_AT_ONCE_MAX = 50
 POLL_SECONDS, POLL_SECONDS_MAX = 0.02, 1.0
 """The wait between two checks whether the program listens; longer each time."""

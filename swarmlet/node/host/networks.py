@@ -28,11 +28,12 @@ from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.open_requests import wait_for_requests
 from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
+from swarmlet.network.proxy.backends import RELAY_PORTS
 from swarmlet.network.proxy.firewall import ProxyFirewall
 from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.proxy.relays import Relays
 from swarmlet.network.proxy.server import PortProxy
-from swarmlet.network.proxy.task_ports import RELAY_PORTS, TaskPorts
+from swarmlet.network.proxy.task_ports import TaskPorts
 from swarmlet.network.reachability import task_ports
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic

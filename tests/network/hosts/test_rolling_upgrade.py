@@ -21,7 +21,7 @@ from swarmlet.lab import cluster, processes
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.lab.loadgen import LoadGenerator
-from swarmlet.network.proxy.task_ports import RELAY_PORTS
+from swarmlet.network.proxy.backends import RELAY_PORTS
 from tests import debians
 from tests.clusters.board import Board
 from tests.clusters.temporary_lab import fresh_lab

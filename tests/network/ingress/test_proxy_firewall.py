@@ -16,7 +16,7 @@ import uvloop
 from swarmlet.api import pb
 from swarmlet.network.netlink import namespaces
 from swarmlet.network.proxy import firewall
-from swarmlet.network.proxy.task_ports import RELAY_PORTS
+from swarmlet.network.proxy.backends import RELAY_PORTS
 from swarmlet.network.table import EndpointTable
 from tests.network.namespace_hosts import (
     RESPONSE_TIMEOUT_SECONDS,

@@ -39,6 +39,8 @@ def test_return_paths_exist_before_a_source_preserving_service_has_a_task(
 class Embedded:
     """Remembers which services this process publishes."""
 
+    firewall = None
+
     def __init__(self) -> None:
         self.published: list[str] = []
 

@@ -12,8 +12,8 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.network.proxy import relays as module
+from swarmlet.network.proxy.backends import RELAY_PORTS
 from swarmlet.network.proxy.relays import Relays
-from swarmlet.network.proxy.task_ports import RELAY_PORTS
 from swarmlet.network.table import EndpointTable
 from tests.unit.network.servers import HOST, TIMEOUT_SECONDS, Server, get
 
