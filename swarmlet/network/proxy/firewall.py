@@ -46,11 +46,12 @@ class ProxyFirewall:
         self._background = TaskSet()
         self._error = ""
 
-    def start(self) -> None:
-        """Begins to write and repair the rules, and replaces those of a predecessor. Idempotent."""
-        if not self._is_started and not self._is_closed and _is_privileged():
-            self._is_started = True
-            self._background.spawn(self._repair_loop())
+    async def start(self) -> None:
+        """Replaces a predecessor's rules, and begins to repair ours. Otherwise the first socket does."""
+        if _is_privileged():
+            # Awaited, because two threads that import pyroute2 at once can fail.
+            await asyncio.to_thread(lambda: self._writers)
+        self._start_repairs()
 
     def add(self, listener: socket.socket) -> None:
         """Subjects a published port's new socket to DOCKER-USER, until it is closed.
@@ -59,7 +60,7 @@ class ProxyFirewall:
         """
         if is_loopback(listener.getsockname()[0]):
             return
-        self.start()
+        self._start_repairs()
         if self._is_started:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
             if not self._new_sockets:
@@ -97,6 +98,11 @@ class ProxyFirewall:
         self._is_outdated = True
         await self.sync()
         self._is_started = False
+
+    def _start_repairs(self) -> None:
+        if not self._is_started and not self._is_closed and _is_privileged():
+            self._is_started = True
+            self._background.spawn(self._repair_loop())
 
     async def _repair_loop(self) -> None:
         while True:

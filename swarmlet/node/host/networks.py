@@ -193,7 +193,7 @@ class NodeNetwork:
         allow_open_files()
         # The nodes of a lab share a host, and leave its firewall alone.
         if not is_loopback(self.listen_address):
-            self._firewall.start()
+            await self._firewall.start()
         self.without_overlays = await self._try_kernel()
         if self.runtime.name == "docker":
             from swarmlet.runtime.docker.runtime import DockerRuntime
