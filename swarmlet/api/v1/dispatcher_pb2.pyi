@@ -544,6 +544,7 @@ class SessionInfo(_message.Message):
     MEASURE_INTERVAL_NS_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
+    WATCHED_PATHS_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
     EVICTS_UNHEALTHY_FIELD_NUMBER: _builtins.int
     heartbeat_period_ns: _builtins.int
@@ -575,6 +576,10 @@ class SessionInfo(_message.Message):
     def image_cleanup(self) -> _specs_pb2.ImageCleanup:
         """Absent from leaders that do not know it: the node keeps the settings that it has."""
 
+    @_builtins.property
+    def watched_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of the host of which the node's description is to say whether they have files."""
+
     def __init__(
         self,
         *,
@@ -588,12 +593,13 @@ class SessionInfo(_message.Message):
         measure_interval_ns: _builtins.int = ...,
         leader_address: _builtins.str = ...,
         image_cleanup: _specs_pb2.ImageCleanup | None = ...,
+        watched_paths: _abc.Iterable[_builtins.str] | None = ...,
         transport: Global___SessionTransport.ValueType = ...,
         evicts_unhealthy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image_cleanup", b"image_cleanup", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_unhealthy", b"evicts_unhealthy", "generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "image_cleanup", b"image_cleanup", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_unhealthy", b"evicts_unhealthy", "generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "image_cleanup", b"image_cleanup", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem", "watched_paths", b"watched_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

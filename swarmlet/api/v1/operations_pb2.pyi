@@ -717,18 +717,22 @@ class FolderEntry(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
+    IS_GUESSED_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     fingerprint: _builtins.str
     """As in FolderRecord; empty if the deployment removes the entry."""
+    is_guessed: _builtins.bool
+    """Only a guess sends it, so it conflicts only if the project has sent it before."""
     def __init__(
         self,
         *,
         path: _builtins.bytes = ...,
         fingerprint: _builtins.str = ...,
+        is_guessed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_guessed", b"is_guessed", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
