@@ -322,6 +322,84 @@ ONE_OFF_RUN: OneOff.ValueType  # 1
 ONE_OFF_PRE_START: OneOff.ValueType  # 2
 Global___OneOff: _TypeAlias = OneOff  # noqa: Y015
 
+class _ReplacementCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ReplacementCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReplacementCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    REPLACEMENT_CAUSE_UNSPECIFIED: _ReplacementCause.ValueType  # 0
+    REPLACEMENT_CAUSE_UPDATE: _ReplacementCause.ValueType  # 1
+    """An update, a rollback or a restart of the service, or the update of a job."""
+    REPLACEMENT_CAUSE_SECRET: _ReplacementCause.ValueType  # 2
+    """A secret has new data, and the task keeps its revision behind canaries."""
+    REPLACEMENT_CAUSE_ENDED: _ReplacementCause.ValueType  # 3
+    """The task has ended, also after its eviction."""
+    REPLACEMENT_CAUSE_DRAIN: _ReplacementCause.ValueType  # 4
+    """Its node is drained, or its host shuts down."""
+    REPLACEMENT_CAUSE_CONSTRAINT: _ReplacementCause.ValueType  # 5
+    """Its node no longer meets its constraints."""
+    REPLACEMENT_CAUSE_REBALANCE: _ReplacementCause.ValueType  # 6
+    REPLACEMENT_CAUSE_NODE_LOSS: _ReplacementCause.ValueType  # 7
+    """Its node is Down or removed."""
+    REPLACEMENT_CAUSE_BACKUP: _ReplacementCause.ValueType  # 8
+    """A backup has stopped it, and it continues on its node."""
+    REPLACEMENT_CAUSE_VOLUME_MOVE: _ReplacementCause.ValueType  # 9
+    """Its volume is moved or restored."""
+    REPLACEMENT_CAUSE_VOLUME_CLAIM: _ReplacementCause.ValueType  # 10
+    """Its volume is claimed for another node."""
+    REPLACEMENT_CAUSE_REQUEUE: _ReplacementCause.ValueType  # 11
+    """It had yet to start, and its wait may take days. The successor waits without a node."""
+
+class ReplacementCause(_ReplacementCause, metaclass=_ReplacementCauseEnumTypeWrapper): ...
+
+REPLACEMENT_CAUSE_UNSPECIFIED: ReplacementCause.ValueType  # 0
+REPLACEMENT_CAUSE_UPDATE: ReplacementCause.ValueType  # 1
+"""An update, a rollback or a restart of the service, or the update of a job."""
+REPLACEMENT_CAUSE_SECRET: ReplacementCause.ValueType  # 2
+"""A secret has new data, and the task keeps its revision behind canaries."""
+REPLACEMENT_CAUSE_ENDED: ReplacementCause.ValueType  # 3
+"""The task has ended, also after its eviction."""
+REPLACEMENT_CAUSE_DRAIN: ReplacementCause.ValueType  # 4
+"""Its node is drained, or its host shuts down."""
+REPLACEMENT_CAUSE_CONSTRAINT: ReplacementCause.ValueType  # 5
+"""Its node no longer meets its constraints."""
+REPLACEMENT_CAUSE_REBALANCE: ReplacementCause.ValueType  # 6
+REPLACEMENT_CAUSE_NODE_LOSS: ReplacementCause.ValueType  # 7
+"""Its node is Down or removed."""
+REPLACEMENT_CAUSE_BACKUP: ReplacementCause.ValueType  # 8
+"""A backup has stopped it, and it continues on its node."""
+REPLACEMENT_CAUSE_VOLUME_MOVE: ReplacementCause.ValueType  # 9
+"""Its volume is moved or restored."""
+REPLACEMENT_CAUSE_VOLUME_CLAIM: ReplacementCause.ValueType  # 10
+"""Its volume is claimed for another node."""
+REPLACEMENT_CAUSE_REQUEUE: ReplacementCause.ValueType  # 11
+"""It had yet to start, and its wait may take days. The successor waits without a node."""
+Global___ReplacementCause: _TypeAlias = ReplacementCause  # noqa: Y015
+
+class _ReplacementOrder:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ReplacementOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReplacementOrder.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    REPLACEMENT_ORDER_AT_ONCE: _ReplacementOrder.ValueType  # 0
+    """The old task was told to stop when the new one was created."""
+    REPLACEMENT_ORDER_STOP_FIRST: _ReplacementOrder.ValueType  # 1
+    """It stops when the new one is prepared."""
+    REPLACEMENT_ORDER_START_FIRST: _ReplacementOrder.ValueType  # 2
+    """It stops when the new one is ready, unless the scheduler finds room for only one: see `Task.takes_place_of`."""
+
+class ReplacementOrder(_ReplacementOrder, metaclass=_ReplacementOrderEnumTypeWrapper): ...
+
+REPLACEMENT_ORDER_AT_ONCE: ReplacementOrder.ValueType  # 0
+"""The old task was told to stop when the new one was created."""
+REPLACEMENT_ORDER_STOP_FIRST: ReplacementOrder.ValueType  # 1
+"""It stops when the new one is prepared."""
+REPLACEMENT_ORDER_START_FIRST: ReplacementOrder.ValueType  # 2
+"""It stops when the new one is ready, unless the scheduler finds room for only one: see `Task.takes_place_of`."""
+Global___ReplacementOrder: _TypeAlias = ReplacementOrder  # noqa: Y015
+
 class _CertificateSource:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -2348,6 +2426,8 @@ class UpdateStatus(_message.Message):
     FAILED_PORT_CHECK_FIELD_NUMBER: _builtins.int
     FAILED_BY_COMPLETING_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    STALLED_NS_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     output: _builtins.str
@@ -2366,6 +2446,8 @@ class UpdateStatus(_message.Message):
     """Likewise: the failed task kept running, and was not ready in time."""
     failed_by_completing: _builtins.bool
     """Likewise: the failed task exited with 0, which may be what it is meant to do."""
+    stalled_ns: _builtins.int
+    """How long it has been stalled since it last made progress, without the present wait."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2377,6 +2459,10 @@ class UpdateStatus(_message.Message):
     @_builtins.property
     def failed_at(self) -> _timestamp_pb2.Timestamp:
         """When it was paused, or its automatic rollback began. Older leaders do not set it."""
+
+    @_builtins.property
+    def wait(self) -> Global___UpdateWait:
+        """Of a running update or rollback. Absent while its steps take less than a second each."""
 
     def __init__(
         self,
@@ -2396,14 +2482,54 @@ class UpdateStatus(_message.Message):
         failed_port_check: _builtins.bool = ...,
         failed_by_completing: _builtins.bool = ...,
         failed_at: _timestamp_pb2.Timestamp | None = ...,
+        wait: Global___UpdateWait | None = ...,
+        stalled_ns: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_at", b"failed_at", "started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_at", b"failed_at", "started_at", b"started_at", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_at", b"failed_at", "failed_before_start", b"failed_before_start", "failed_by_completing", b"failed_by_completing", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_at", b"failed_at", "failed_before_start", b"failed_before_start", "failed_by_completing", b"failed_by_completing", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "stalled_ns", b"stalled_ns", "started_at", b"started_at", "state", b"state", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateStatus: _TypeAlias = UpdateStatus  # noqa: Y015
+
+@_typing.final
+class UpdateWait(_message.Message):
+    """Why an update does not take its next step."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASONS_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    IS_STALL_FIELD_NUMBER: _builtins.int
+    OVERDUE_AT_FIELD_NUMBER: _builtins.int
+    is_stall: _builtins.bool
+    """It awaits neither a time nor anything outside the orchestrator, and pauses if that lasts."""
+    @_builtins.property
+    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Sentences."""
+
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def overdue_at(self) -> _timestamp_pb2.Timestamp:
+        """From then on `status` reports it, since it may not end by itself. Absent: never."""
+
+    def __init__(
+        self,
+        *,
+        reasons: _abc.Iterable[_builtins.str] | None = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        is_stall: _builtins.bool = ...,
+        overdue_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["overdue_at", b"overdue_at", "since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_stall", b"is_stall", "overdue_at", b"overdue_at", "reasons", b"reasons", "since", b"since"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateWait: _TypeAlias = UpdateWait  # noqa: Y015
 
 @_typing.final
 class LastGoodRevision(_message.Message):
@@ -3776,6 +3902,7 @@ class Task(_message.Message):
     DRAIN_FIELD_NUMBER: _builtins.int
     IS_ARCHIVED_FIELD_NUMBER: _builtins.int
     STOP_SIGNALLED_AT_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -3889,6 +4016,10 @@ class Task(_message.Message):
 
     @_builtins.property
     def drain(self) -> Global___TaskDrain: ...
+    @_builtins.property
+    def replaces(self) -> Global___Replacement:
+        """Absent in a task that has filled an empty slot."""
+
     def __init__(
         self,
         *,
@@ -3936,10 +4067,11 @@ class Task(_message.Message):
         drain: Global___TaskDrain | None = ...,
         is_archived: _builtins.bool = ...,
         stop_signalled_at: _builtins.float | None = ...,
+        replaces: Global___Replacement | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "replaces", b"replaces", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "replaces", b"replaces", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
@@ -3951,6 +4083,43 @@ class Task(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stop_signalled_at) -> _WhichOneofReturnType__stop_signalled_at | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class Replacement(_message.Message):
+    """Which task a new one takes over from, why, and how."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    ORDER_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BEGAN_AT_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    cause: Global___ReplacementCause.ValueType
+    order: Global___ReplacementOrder.ValueType
+    attempt: _builtins.int
+    """From 1. It rises with each successor that fails while the old task still runs."""
+    @_builtins.property
+    def began_at(self) -> _timestamp_pb2.Timestamp:
+        """When the old task got its first successor."""
+
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        cause: Global___ReplacementCause.ValueType = ...,
+        order: Global___ReplacementOrder.ValueType = ...,
+        attempt: _builtins.int = ...,
+        began_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "began_at", b"began_at", "cause", b"cause", "order", b"order", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Replacement: _TypeAlias = Replacement  # noqa: Y015
 
 @_typing.final
 class TaskDrain(_message.Message):
