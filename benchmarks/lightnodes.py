@@ -303,7 +303,7 @@ def _hello(node_id: str) -> pb.AgentMessage:
         swarmlet_version=__version__,
         feature_level=FEATURE_LEVEL,
     )
-    hello = pb.Hello(description=description, address="127.0.0.1", boot_id=node_id, takes_changes=True)
+    hello = pb.Hello(description=description, address="127.0.0.1", boot_id=node_id)
     return pb.AgentMessage(hello=hello)
 
 

@@ -525,10 +525,6 @@ class Agent:
         if info.node.status.returned_at != self._worker.returned_at:
             self._reachability.note_own_return()
         self._worker.returned_at = info.node.status.returned_at
-        if info.evicts_unhealthy:
-            self._worker.has_older_leader.clear()
-        else:
-            self._worker.has_older_leader.set()
         self.is_announced = info.node.description.departure == self._departure
         self._period_seconds = info.heartbeat_period_ns / 1e9
         self._period_changed.set()

@@ -92,7 +92,7 @@ class ManagerClient:
 
         `known_otherwise` returns the saved addresses, and those that this node knows as a manager.
         `dial` connects to a manager for a stream; without it, sessions always use gRPC. With
-        `prefers_stream` they use the stream whatever the leader asks for, as agents of 0.1 do.
+        `prefers_stream` they use the stream whatever the leader asks for, as a simulation must.
         """
         self._addresses = list(addresses)
         self._channel = channel
@@ -451,19 +451,15 @@ class ManagerClient:
         return self._rng.choice([address for address in others if address not in self._tried])
 
     def _learn(self, info: pb.SessionInfo) -> None:
-        """Updates the known leader, managers and transport. Raises StreamRequired."""
+        """Updates the known leader, managers and transport."""
         self._learn_route(info)
         if addresses := [manager.address for manager in info.managers if manager.address]:
             self._addresses = sorted(addresses)
             if self._on_managers is not None:
                 # What a manager advertises may be wrong, so keep the address that works until another has.
                 self._on_managers(list(dict.fromkeys(filter(None, (*addresses, self._present)))))
-        if not self._may_change:
-            return
-        self._use_stream(info.transport != pb.SESSION_TRANSPORT_GRPC)
-        # A leader of 0.1 expects the stream in a swarm of any size, and moves nobody to it.
-        if not info.transport and self._session and self._session.transport == pb.SESSION_TRANSPORT_GRPC:
-            raise StreamRequired("the leader expects sessions on the stream")
+        if self._may_change:
+            self._use_stream(info.transport != pb.SESSION_TRANSPORT_GRPC)
 
     def _learn_route(self, info: pb.SessionInfo) -> None:
         """Records whether the session is relayed, the heartbeat period, and if the swarm is small."""

@@ -16,6 +16,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
+from swarmlet.api.last_release import decoded_endpoints
 from swarmlet.network.table import EndpointTable
 
 _SUFFIX = ".task"
@@ -130,7 +131,7 @@ class TableFile:
             return None
         other_nodes = {node.node_id: node for node in assignments.nodes_without_overlays}
         return EndpointTable(
-            list(assignments.services),
+            [decoded_endpoints(service) for service in assignments.services],
             {network.id: network for network in assignments.networks},
             {node.node_id: node for node in assignments.nodes},
             publish_ipv6=assignments.publish_ipv6,

@@ -72,7 +72,6 @@ class TaskMachine:
         running: Callable[[pb.Task, TaskController], AbstractAsyncContextManager[None]],
         start_wait_reason: str = "",
         has_session: asyncio.Event,
-        has_older_leader: asyncio.Event,
         hostname: str,
         services: Services = tuple,
     ) -> None:
@@ -80,7 +79,6 @@ class TaskMachine:
 
         `stopping` returns the tasks of the same slot on this node that must end before this one starts.
         `running` starts the task, and is left when the task has ended or is to stop.
-        `has_older_leader` is set while the last known leader does not evict unhealthy tasks.
         """
         self.task = task
         self.status = pb.TaskStatus()
@@ -108,7 +106,6 @@ class TaskMachine:
         self._running = running
         self._start_wait_reason = start_wait_reason
         self._has_session = has_session
-        self._has_older_leader = has_older_leader
         self._hostname = hostname
         self._desired_changed = asyncio.Event()
         self._status_changed = asyncio.Event()
@@ -301,12 +298,11 @@ class TaskMachine:
     async def _evict_locally(self) -> None:
         """Sets the unhealthy task's desired state to FAILED if the leader will not; blocks until cancelled.
 
-        Jobs and one-off tasks are stopped at once, replicas only under a leader too old to evict them.
-        Without any leader, a replica keeps running: nothing could replace it, and it may recover.
+        Only jobs and one-off tasks are stopped at once. Without any leader, a replica keeps running: nothing
+        could replace it, and it may recover.
         """
-        if not self.task.one_off and not self.task.HasField("job_iteration"):
-            await self._has_older_leader.wait()
-        self.desire(pb.TASK_STATE_FAILED)
+        if self.task.one_off or self.task.HasField("job_iteration"):
+            self.desire(pb.TASK_STATE_FAILED)
         await asyncio.Future()
 
     async def _opens_ports(self) -> bool:

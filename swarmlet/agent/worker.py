@@ -24,10 +24,10 @@ from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, retry_until_done
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
+from swarmlet.api.last_release import decoded_endpoints
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.rules.data.volumes import volume_names, written_names
-from swarmlet.rules.services.port_targets import with_ipv6_addresses
 from swarmlet.rules.tasks.stop_settings import grace_period_ns, request_wait_ns
 from swarmlet.runtime.base import Runtime, TaskResources
 from swarmlet.store.tables import data_of
@@ -62,8 +62,6 @@ class Worker:
         self._arrivals = itertools.count()
         self.has_had_session = asyncio.Event()
         """Set by the first complete assignments. No task is started until then: it may have been replaced."""
-        self.has_older_leader = asyncio.Event()
-        """Set by the agent: see `SessionInfo.evicts_unhealthy`."""
         self.returned_at = Timestamp()
         """Set by the agent when a session begins: see `NodeStatus.returned_at`."""
         self._checked_after = Timestamp()
@@ -73,7 +71,7 @@ class Worker:
         self._nodes: dict[str, pb.NodeAddress] = {}
         self._nodes_without_overlays: dict[str, pb.NodeAddress] = {}
         self._overlay_keys: pb.OverlayKeys | None = None
-        self._publish_ipv6 = self._overlay_filter = self._lists_all_nodes = False
+        self._publish_ipv6 = self._overlay_filter = False
         self.services_digest = self.nodes_digest = b""
         """The manager's digests of the services and nodes that it has sent here; see `Assignments`."""
         self._secrets: dict[str, pb.Secret] = {}
@@ -113,14 +111,13 @@ class Worker:
             self._overlay_keys = None
             self._publish_ipv6 = assignments.publish_ipv6
             self._overlay_filter = assignments.overlay_filter
-            self._lists_all_nodes = assignments.lists_all_nodes
             self._secrets.clear()
             self._configs.clear()
         secrets = {secret.id: secret for secret in assignments.secrets}
         _update(self._secrets, assignments.removed_secret_ids, secrets)
         configs = {config.id: config for config in assignments.configs}
         _update(self._configs, assignments.removed_config_ids, configs)
-        services = {service.service_id: with_ipv6_addresses(service) for service in assignments.services}
+        services = {service.service_id: decoded_endpoints(service) for service in assignments.services}
         _update(self._services, assignments.removed_service_ids, services)
         for change in assignments.changed_services:
             entry = self._services.get(change.service_id)
@@ -154,7 +151,7 @@ class Worker:
             self._overlay_keys,
             publish_ipv6=self._publish_ipv6,
             overlay_filter=self._overlay_filter,
-            nodes_without_overlays=dict(self._nodes_without_overlays) if self._lists_all_nodes else None,
+            nodes_without_overlays=dict(self._nodes_without_overlays),
         )
 
     def _keep(self, assignments: pb.Assignments) -> None:
@@ -273,7 +270,6 @@ class Worker:
             running=self.hooks.running,
             start_wait_reason=self.hooks.wait_reason(task),
             has_session=self.has_had_session,
-            has_older_leader=self.has_older_leader,
             hostname=self.description.hostname,
             services=lambda: self._services.values(),
         )

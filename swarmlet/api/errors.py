@@ -119,9 +119,6 @@ def from_code(code: enum.Enum, message: str, kind: str = "") -> SwarmletError:
         return TooOld(TOO_OLD)
     if kind in _BY_KIND:
         return _BY_KIND[kind](message)
-    # For managers up to 0.5, which pass that error on without a kind.
-    if code.name == FailedPrecondition.code_name and message.endswith(TOO_OLD):
-        return TooOld(message)
     return _BY_CODE_NAME.get(code.name, SwarmletError)(message)
 
 

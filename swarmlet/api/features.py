@@ -40,61 +40,9 @@ node's description says which level its version knows.
 9: last good revisions.
 10: the overlay filter; updates of a node that list only the volumes that were added or removed.
 """
-VOLUME_CLAIMS_LEVEL = 2
-NETWORK_PLUGINS_LEVEL = 2
-DEPLOYMENTS_LEVEL = 3
-ROUTES_LEVEL = 3
-NETWORK_OPTIONS_LEVEL = 3
-IPV6_PORTS_LEVEL = 3
-VOLUME_SAFEGUARDS_LEVEL = 4
-BACKUPS_LEVEL = 4
-SECRET_VARIABLES_LEVEL = 4
 DEFERRED_DATA_LEVEL = 4
 ROUTE_OPTIONS_LEVEL = 4
-PROJECT_FILES_LEVEL = 4
-PUSHED_IMAGES_LEVEL = 4
-DNS_CHALLENGE_LEVEL = 4
-"""Also external account binding, and routes for wildcards."""
-ROUTE_TRAFFIC_LEVEL = 4
-"""The router's access log and login, routes that move between services, and hooks under routed names."""
-PORT_CHECKS_LEVEL = 4
-"""Agents of this level report a task as running only once the ports of its routes are open."""
-PROJECT_FOLDERS_LEVEL = 5
-DATABASE_BACKUPS_LEVEL = 5
-DEPLOYMENT_RECORDS_LEVEL = 5
-"""Managers of this level store with a revision which deployment has made it."""
-PATH_CLAIMS_LEVEL = 6
-RUN_SPECS_LEVEL = 6
-SAVED_FILES_LEVEL = 6
-COMPOSE_IMPORT_LEVEL = 6
-REBALANCE_RESULTS_LEVEL = 7
-"""Leaders of this level store how a rebalance has ended, so a command can wait for that."""
-CAUSES_LEVEL = 7
-"""Leaders of this level store a cause beside an error's text. An older one would change only the text."""
-DATA_FOLDERS_LEVEL = 7
-"""Nodes of this level keep an image's files out of a project's data folders, and join nested ones.
-
-They also report the first write to an empty volume at once, and not only when its task ends.
-"""
-CLOCK_STEPS_LEVEL = 8
-"""Leaders of this level record the steps of their clocks, and count the tasks of each slot."""
-WORK_LEVEL = 8
-STOP_SETTINGS_LEVEL = 8
-"""Nodes of this level stop a task by the settings that come with the order to stop."""
 SIGNING_TIME_LEVEL = 8
-"""Nodes of this level read when their certificate was signed, and managers can sign their own.
-
-Older ones count its age from its start, and would renew one that begins with its root without end.
-"""
-LAST_GOOD_LEVEL = 9
-"""Leaders of this level maintain `Service.last_good`. An older one would let it become stale."""
-MEASURED_MEMORY_LEVEL = 9
-"""Nodes of this level keep the leader's figures of their memory up to date."""
-BOUND_VOLUMES_LEVEL = 10
-"""Nodes of this level restore a volume whose driver options bind a folder."""
-VOLUME_DIFFERENCES_LEVEL = 10
-RIVAL_RUNS_LEVEL = 10
-"""Leaders of this level run a single writer's `service_spec` without `accepts_second_writer`."""
 
 
 class VersionTooOld(FailedPrecondition):

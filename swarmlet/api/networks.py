@@ -36,10 +36,6 @@ ENCRYPTED_DATA_PATH_PORT = 4793
 """The UDP port of encrypted networks, which is used only inside ESP."""
 WITHOUT_ENCRYPTION = "overlay encryption is not to be had on this node"
 UNENCRYPTED_TASKS = f"{WITHOUT_ENCRYPTION}: its tasks are not on overlay networks in the kernel"
-DATA_PATH_IGNORED = (
-    "--data-path-addr has no effect while a manager of an older version leads, and the packets of containers "
-    "go to this node's main address: upgrade all managers"
-)
 MTU_OPTION = "com.docker.network.driver.mtu"
 """For overlays, as in Docker: the MTU of the path between nodes, not that of containers."""
 IPV4_MTU_MIN = 68

@@ -13,7 +13,6 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.api.architectures import go_architecture
-from swarmlet.api.features import PUSHED_IMAGES_LEVEL
 
 PREFIX: Final = "swarmlet.invalid/"
 COPIES: Final = 3
@@ -52,7 +51,5 @@ def platform_of(node: pb.Node) -> str:
 
 
 def stores_images(node: pb.Node) -> bool:
-    """Whether the node has an engine and a version that takes pushed images, and is not down."""
-    description = node.description
-    is_capable = description.engine.runtime == "docker" and description.feature_level >= PUSHED_IMAGES_LEVEL
-    return is_capable and node.status.state != pb.NODE_STATE_DOWN
+    """Whether the node has an engine, and is not down."""
+    return node.description.engine.runtime == "docker" and node.status.state != pb.NODE_STATE_DOWN

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 from swarmlet.api import pb
-from swarmlet.api.features import CAUSES_LEVEL
 
 
 def cause_of(status: pb.TaskStatus) -> pb.TaskCause:
@@ -17,16 +16,11 @@ def has_cause(status: pb.TaskStatus, kind: pb.TaskCauseKind.ValueType) -> bool:
     return cause_of(status).kind == kind
 
 
-def storable(cause: pb.TaskCause | None, level: int) -> pb.TaskCause | None:
-    """Returns the cause if a swarm of this feature level stores causes; else None."""
-    return cause if level >= CAUSES_LEVEL else None
-
-
-def set_cause(status: pb.TaskStatus, cause: pb.TaskCause | None, level: int) -> None:
-    """Replaces the cause of a status in a swarm of this feature level."""
+def set_cause(status: pb.TaskStatus, cause: pb.TaskCause | None) -> None:
+    """Replaces the cause of a status."""
     status.ClearField("cause")
-    if (stored := storable(cause, level)) is not None:
-        status.cause.CopyFrom(stored)
+    if cause is not None:
+        status.cause.CopyFrom(cause)
 
 
 def _cause_in_released_texts(status: pb.TaskStatus) -> pb.TaskCause:

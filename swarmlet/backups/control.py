@@ -7,7 +7,6 @@ from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import DATABASE_BACKUPS_LEVEL, require_feature
 from swarmlet.backups.exports import export_backup
 from swarmlet.backups.jobs import CHECK, REHEARSAL, backup_jobs
 from swarmlet.backups.repository import Restic
@@ -110,7 +109,6 @@ def _requested_job_keys(view: Tables, request: pb.StartBackupRequest) -> list[st
                 f"'0 3 * * *' {name}\""
             )
     if request.verify:
-        require_feature("backup verify", DATABASE_BACKUPS_LEVEL, view.feature_level)
         services = services or [service for service in view.services if service.spec.HasField("backup")]
         if not services:
             raise FailedPrecondition("no service has backups")

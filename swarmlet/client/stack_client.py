@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from swarmlet.api import pb
-from swarmlet.api.errors import TooOld, from_code
+from swarmlet.api.errors import from_code
 from swarmlet.client.client import Client
 from swarmlet.client.errors import DaemonError
 
@@ -38,11 +38,6 @@ def cluster_of(client: Client) -> Cluster:
             return send(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
         except DaemonError as error:
             # The codes of ttRPC have the names of gRPC's.
-            failure = from_code(cast(Any, error.code), str(error), error.kind)
-            if operation == "preview_losses" and isinstance(failure, TooOld):
-                from swarmlet.manager.preview.older_managers import losses_from_listings
-
-                return await losses_from_listings(call, **fields)
-            raise failure from None
+            raise from_code(cast(Any, error.code), str(error), error.kind) from None
 
     return call

@@ -26,7 +26,6 @@ from swarmlet.client.errors import INTERRUPTED, CliError, DaemonError
 from swarmlet.client.options import TYPED_WORDS
 from swarmlet.client.terminal import one_line
 from swarmlet.rules.commands.records import RENEWAL_SECONDS, describe_work, stack_subject, unfinished
-from swarmlet.transport.ttrpc.blocking import StatusCode
 
 _FINAL_UPDATE_TIMEOUT_SECONDS = 3.0
 """How long a failed or interrupted command tries to store that state in its record."""
@@ -53,7 +52,7 @@ class CommandRecord:
         self._words = [*(words or typed)]
         kind = " ".join(words[:2] or click.get_current_context().command_path.split()[1:])
         self.spec = pb.WorkSpec(name=subject, kind=kind, is_partial=is_partial)
-        self._earlier_record = _read_record(client, subject)
+        self._earlier_record = client.read(client.control.GetWork, pb.GetWorkRequest(name=subject))
         self._has_begun = False
         self._has_ended = threading.Event()
 
@@ -68,11 +67,6 @@ class CommandRecord:
         return record
 
     @property
-    def is_supported(self) -> bool:
-        """Whether the swarm keeps command records."""
-        return self._earlier_record.is_supported
-
-    @property
     def left(self) -> list[pb.Work]:
         """Returns the unfinished records of earlier runs of this kind of command, newest first."""
         return [
@@ -82,8 +76,6 @@ class CommandRecord:
     def begin(self, node_ids: Iterable[str] = (), *, is_quiet: bool = False) -> None:
         """Stores the record, and takes over from any older command. Raises CliError."""
         self._has_begun = True
-        if not self._earlier_record.is_supported:
-            return
         self.spec.command = shlex.join(["swarmlet", *self._words])
         self.spec.node_ids.extend(node_ids)
         request = pb.BeginWorkRequest(
@@ -176,15 +168,6 @@ def importing(client: Client) -> Iterator[Client]:
 
 def is_superseded(error: CliError) -> bool:
     return isinstance(error, DaemonError) and error.kind == Superseded.kind
-
-
-def _read_record(client: Client, subject: str) -> pb.GetWorkResponse:
-    try:
-        return client.read(client.control.GetWork, pb.GetWorkRequest(name=subject))
-    except DaemonError as error:
-        if error.code is not StatusCode.UNIMPLEMENTED:
-            raise
-        return pb.GetWorkResponse()
 
 
 def _typed_arguments() -> tuple[list[str], list[str]]:

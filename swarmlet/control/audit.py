@@ -20,7 +20,6 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.interface import A, ControlInterface, Handling, Operation, Q, R, Stream, Unary
 from swarmlet.control.references import find_named
@@ -171,8 +170,6 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
     Raises Superseded if the call belongs to a command that a newer command has superseded.
     """
     view = store.view
-    if view.feature_level < DEPLOYMENTS_LEVEL:
-        return
     call = _call_of(current_author())
     if call is not None and isinstance(call.request, pb.BeginWorkRequest | pb.UpdateWorkRequest):
         # A command's changes are audited, but not the updates of its command record.

@@ -15,7 +15,7 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unauthenticated, Unavailable
+from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated, Unavailable
 from swarmlet.ca.certificate_state import state_of
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import changes_between, history_of
@@ -93,8 +93,8 @@ async def history(request: web.Request) -> web.Response:
     access, control = await access_of(request), await control_of(request, CallOptions(may_be_stale=True))
     try:
         response = await control.list_revisions(pb.ListRevisionsRequest(reference=request.match_info["id"]))
-    except (NotFound, FailedPrecondition) as error:
-        # The service has just been removed, or the swarm has older managers.
+    except NotFound as error:
+        # The service has just been removed.
         return web.json_response({"error": error.message})
     lines = partial(_difference_lines, is_operator=access.role == pb.ACCESS_ROLE_OPERATOR)
 

@@ -9,7 +9,7 @@ from typing import Any, Final, NoReturn
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied, TooOld
+from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import convert
 from swarmlet.compose.export import describe
@@ -22,7 +22,6 @@ from swarmlet.dashboard.preconditions import require_seen, versions_of
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
 from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
-from swarmlet.manager.preview.older_managers import losses_from_listings
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.commands.losses import describe_loss
 from swarmlet.stack.deployment import Deployment
@@ -166,14 +165,5 @@ def _change_row(change: PreviewedChange) -> Row:
 
 
 def cluster_of(control: ControlInterface) -> Cluster:
-    """Wraps control as a Cluster, which computes `preview_losses` itself if the leader is too old."""
-
-    async def call(operation: str, /, **fields: Any) -> Any:
-        try:
-            return await send_request(control, operation, **fields)
-        except TooOld:
-            if operation != "preview_losses":
-                raise
-        return await losses_from_listings(call, **fields)
-
-    return call
+    """Wraps control as a Cluster."""
+    return partial(send_request, control)

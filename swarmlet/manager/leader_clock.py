@@ -16,7 +16,6 @@ from functools import partial
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.features import CLOCK_STEPS_LEVEL
 from swarmlet.store.clock_steps import STEPS_MAX
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import ObjectChange
@@ -48,8 +47,7 @@ class LeaderClock:
         if self._store is None or self._zero is None:
             return self._wall()
         wall, elapsed = self._read()
-        is_stepped = abs(wall - elapsed - self._zero) >= STEP_MIN
-        if is_stepped and self._store.view.feature_level >= CLOCK_STEPS_LEVEL:
+        if abs(wall - elapsed - self._zero) >= STEP_MIN:
             self._stepped.set()
             return self._zero + elapsed
         self._zero = wall - elapsed

@@ -33,7 +33,7 @@ from swarmlet.manager.orchestrator.tasks import (
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
-from swarmlet.rules.nodes.departure import REPORT_DELAY, describe_silence
+from swarmlet.rules.nodes.departure import describe_silence
 from swarmlet.rules.tasks.slot_tasks import age_order, slot_order, successors_of
 from swarmlet.rules.tasks.stop_settings import stopped_until
 from swarmlet.store.store import Transaction
@@ -124,7 +124,7 @@ def _decide(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdic
     if not _is_wanted(context, task, slot, started):
         return _Verdict.ABANDON
     # After a reboot the stored state still says Running. A stand-in must not make room for a dead task.
-    if not _is_reported_anew(task, node, context.now, plan):
+    if not _is_reported_anew(task, node):
         return _Verdict.WAIT
     # A task that is still starting, or unhealthy, does not displace a stand-in that serves already.
     is_unfit = task.status.state < pb.TASK_STATE_RUNNING or bool(task.status.health_error)
@@ -133,16 +133,9 @@ def _decide(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdic
     return _Verdict.ABANDON if is_behind else _Verdict.REINSTATE
 
 
-def _is_reported_anew(task: pb.Task, node: pb.Node, now: datetime, plan: ReconcilePlan) -> bool:
+def _is_reported_anew(task: pb.Task, node: pb.Node) -> bool:
     """Whether the task's stored state is from after its node's return."""
-    if node.status.HasField("returned_at"):
-        return task.status.checked_after == node.status.returned_at
-    # An older agent reports only what has changed, so it is given some time for that.
-    reports_due = time_of(node.status.reports_due_at)
-    if is_over(reports_due, REPORT_DELAY, now):
-        return True
-    plan.requeue_at(reports_due)
-    return False
+    return not node.status.HasField("returned_at") or task.status.checked_after == node.status.returned_at
 
 
 def _may_have_run(task: pb.Task) -> bool:

@@ -20,7 +20,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER, ENGINE_IPAM_DRIVER
+from swarmlet.api.networks import ENGINE_DRIVER, ENGINE_IPAM_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.connections.rules import NodePath
@@ -261,12 +261,7 @@ class KernelDataplane:
 
     def data_path_error(self) -> str:
         """Why the packets of containers do not take the data path; empty if they do, or there is none."""
-        path, table = self.data_path, self._reconciler.table
-        if path is None:
-            return ""
-        local_node = None if table is None else table.nodes.get(self._node_id)
-        is_ignored = local_node is not None and local_node.address == str(self._address) != str(path.address)
-        return path.error or (DATA_PATH_IGNORED if is_ignored else "")
+        return "" if self.data_path is None else self.data_path.error
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
         """Probes and repairs the requested ports and networks, and reports the faults. Takes seconds."""

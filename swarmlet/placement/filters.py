@@ -14,25 +14,16 @@ from swarmlet.api import networks, pb
 from swarmlet.api.architectures import go_architecture
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.features import (
-    DEPLOYMENTS_LEVEL,
-    NETWORK_OPTIONS_LEVEL,
-    PROJECT_FILES_LEVEL,
-    PROJECT_FOLDERS_LEVEL,
-    SAVED_FILES_LEVEL,
-    SECRET_VARIABLES_LEVEL,
-)
 from swarmlet.api.pushed_images import is_pushed, stores_images
 from swarmlet.placement.generic import wanted_by
 from swarmlet.placement.node_set import NodeInfo, host_ports
-from swarmlet.rules.data.project_files import has_project_files, is_folder, saved_files
+from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.volumes import volume_names
 from swarmlet.rules.nodes.availability import runs_on_drained_nodes
 from swarmlet.rules.nodes.constraints import Constraint, parse_constraints
 from swarmlet.rules.nodes.departure import describe_departure
 from swarmlet.rules.nodes.disks import describe_fault
 from swarmlet.rules.routes.router import why_no_routes
-from swarmlet.rules.services.secret_variables import has_secret_variables
 from swarmlet.util.plurals import counted
 
 _WITHOUT_PLUGIN = {("Volume", ""), ("Volume", "local"), ("Log", ""), ("Log", "none")}
@@ -106,34 +97,6 @@ def _plugins(task: pb.Task) -> Check | None:
         ]
 
     return check if needed else None
-
-
-def _version(task: pb.Task) -> Check | None:
-    """Checks that the node's agent knows the features that the task needs.
-
-    An older agent would start the task without these features.
-    """
-    container = task.spec.container_spec
-    levels = {}
-    if task.one_off == pb.ONE_OFF_RUN:
-        levels["service run"] = DEPLOYMENTS_LEVEL
-    if has_secret_variables(container):
-        levels["secrets as variables"] = SECRET_VARIABLES_LEVEL
-    if has_project_files(container):
-        levels["files of a project"] = PROJECT_FILES_LEVEL
-    if any(map(is_folder, container.mounts)):
-        levels["project folders"] = PROJECT_FOLDERS_LEVEL
-        if saved_files(container):
-            levels["writable files of a project"] = SAVED_FILES_LEVEL
-    for network in (attachment.network for attachment in task.networks_attachments):
-        level = NETWORK_OPTIONS_LEVEL if network.spec.config_from.network else 0
-        if level := max(level, network.node_feature_level):
-            levels[f'network "{network.spec.name}"'] = level
-
-    def check(account: NodeInfo) -> Collection[str]:
-        return [name for name, level in levels.items() if account.node.description.feature_level < level]
-
-    return check if levels else None
 
 
 def _folders(task: pb.Task) -> Check | None:
@@ -302,7 +265,7 @@ class Filter:
     reason: str
     """The word that metrics use for tasks that this filter keeps waiting.
 
-    The reason is stored with the task. An older manager's metrics fail on a reason that it does not know.
+    The reason is stored with the task. The last release's metrics fail on a reason that it does not know.
     """
     message: str
     """The template of the status message. `{}` stands for the rejected nodes, as in "2 nodes"."""
@@ -313,8 +276,6 @@ class Filter:
 FILTERS = (
     Filter("availability", "{} not available for new tasks", _ready),
     Filter("plugin", "missing plugin on {}", _plugins),
-    # An older node does not describe all that it has, so the next filters would name a wrong cause.
-    Filter("version", "Swarmlet is too old on {}", _version),
     Filter("plugin", "no writable folders on {}", _folders),
     Filter("network_config", "missing network configuration on {}", _network_configuration),
     Filter("overlays", "no overlay networks on {}", _overlays),

@@ -41,7 +41,7 @@ def main() -> None:
 @click.option("--timeout", type=float, required=True, help="Seconds for each wait")
 @click.pass_context
 def steps(context: click.Context, timeout: float) -> None:
-    """The steps of an upgrade, in the order plan, begin and finish for each node, and clean-up."""
+    """The steps of an upgrade, in their order: plan, and then begin and finish for each node."""
     context.obj = RollingRestart(GlobalOptions(default_host(), _REQUEST_TIMEOUT_SECONDS), timeout)
 
 
@@ -74,7 +74,6 @@ def plan(restart: RollingRestart, hosts: list[dict[str, str]]) -> None:
 def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
     """Returns when the node's daemon may be restarted."""
     node = restart.client.get(pb.Node, node_id)
-    upgrade.lengthen_heartbeat(restart.client)
     with _open_upgrade_record(restart, node) as record:
         record.begin([node_id])
         restart.begin(node, _Progress())
@@ -93,13 +92,6 @@ def finish(restart: RollingRestart, node_id: str, version: str) -> None:
     with _open_upgrade_record(restart, restart.client.get(pb.Node, node_id)) as record:
         record.begin([node_id], is_quiet=True)
         restart.finish(node_id, _Progress(), version)
-
-
-@steps.command("clean-up")
-@click.pass_obj
-def clean_up(restart: RollingRestart) -> None:
-    """Restores the swarm's settings, also after a failure."""
-    upgrade.restore_heartbeat(restart.client)
 
 
 def _open_upgrade_record(restart: RollingRestart, node: pb.Node) -> CommandRecord:

@@ -26,7 +26,6 @@ from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
 from swarmlet.provision.rolling import RollingRestart, how_to_skip, services_never_restarted, unlock_notices
 from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good
-from swarmlet.provision.versions import announces_restarts
 from swarmlet.provision.waiting import reporter
 from swarmlet.rules.commands.losses import describe_loss, loses_data
 from swarmlet.rules.commands.records import BEGUN_LABEL, REBOOT_LABEL, RESUME_SECONDS, is_begun
@@ -47,11 +46,8 @@ def reboot_nodes(
     earlier = next(
         (run for run in record.left if time.time() - run.expires_at.seconds < RESUME_SECONDS), None
     )
-    # Without records, the labels cannot tell which command has set them.
-    may_resume = bool(record.left) or not record.is_supported
-    done = {node_id for node_id in hosts if may_resume and _is_done(nodes[node_id], earlier)}
+    done = {node_id for node_id in hosts if record.left and _is_done(nodes[node_id], earlier)}
     due = {node_id: host for node_id, host in hosts.items() if node_id not in done}
-    _refuse_old_versions(nodes, due)
     losses = _check_data(client, (nodes[node_id] for node_id in due), force=force)
     for node_id, host in hosts.items():
         if node_id not in due:
@@ -135,17 +131,6 @@ def _is_done(node: pb.Node, earlier: pb.Work | None) -> bool:
     """Whether an unfinished run has rebooted the node. Its last step removes the labels that tell that."""
     is_left_out = earlier is not None and node.id not in earlier.spec.node_ids
     return (is_left_out or bool(_old_boot(node))) and not is_begun(node)
-
-
-def _refuse_old_versions(nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> None:
-    """Raises CliError for version 0.1, to which a reboot is a crash."""
-    fail_with(
-        [
-            f'{node.description.hostname} has version 0.1: first run "swarmlet node upgrade"'
-            for node in nodes.values()
-            if (node.id in due or node.manager_status.leader) and not announces_restarts(node)
-        ]
-    )
 
 
 def _check_data(client: Client, nodes: Iterable[pb.Node], *, force: bool) -> list[pb.Loss]:

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_running
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
 from swarmlet.client.losses import Warnings, drained, losses_of, refuse_data_loss
-from swarmlet.provision.versions import finds_outages
 
 
 def check_removal(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> None:
@@ -60,14 +58,6 @@ def outages_without(client: Client, nodes: Sequence[pb.Node]) -> list[str]:
     """Returns a refusal for each service that the scheduler could run on none of the other nodes."""
     serving = [drained(node) for node in nodes if node.status.state != pb.NODE_STATE_DOWN]
     names = ", ".join(node.description.hostname for node in serving)
-    if not all(finds_outages(node) for node in client.find(pb.Node) if node.manager_status.leader):
-        ids = {node.id for node in serving}
-        tasks = (task for task in client.find(pb.Task) if task.node_id in ids and is_running(task))
-        if any(task.spec.placement.constraints for task in tasks):
-            return [
-                f"the leader is too old to tell where the tasks on {names} can run: "
-                'first run "swarmlet node upgrade", or use --force'
-            ]
     return [
         f"without {names}, {loss.text}. "
         "Provide another node for the service, or remove the service. --force accepts its outage"

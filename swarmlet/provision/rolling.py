@@ -142,16 +142,13 @@ class RollingRestart:
         def is_back(status: ConvergenceStatus) -> bool:
             if status.service.id not in excused and len(status.slots) < status.total:
                 return False
-            count, *before = excused.get(status.service.id, "").split("+")
+            _, *before = excused.get(status.service.id, "").split("+")
             unstable = unstable_slots(status)
             missing = [slot for name, slot in unstable.items() if name not in before]
             if REBOOT_LABEL in labels:
                 missing = [
                     slot for slot in missing if slot.task.node_id != node_id or not is_stopped_for_good(slot)
                 ]
-            if count.isdecimal():
-                # Release 0.10 has begun this restart, and has noted how many replicas served.
-                return len(status.slots) - len(missing) >= min(int(count), status.total)
             # A replica that was waiting for a node may have taken the room of one that the restart has ended.
             recovered = set(before) - unstable.keys()
             return len(missing) <= len(recovered) and all(waits_for_node(slot.task) for slot in missing)

@@ -9,19 +9,14 @@ import click
 
 from swarmlet import version
 from swarmlet.api import pb
-from swarmlet.client.client import Client
-from swarmlet.client.errors import CliError, fail_with, failures_of
+from swarmlet.client.errors import fail_with, failures_of
 from swarmlet.client.options import GlobalOptions
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.host import Host
 from swarmlet.provision.reinstall import reinstall_broken
 from swarmlet.provision.rolling import RollingRestart, unlock_notices
-from swarmlet.provision.versions import announces_restarts, version_key
+from swarmlet.provision.versions import version_key
 from swarmlet.rules.commands.records import is_begun
-
-_HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
-"""On the swarm while its heartbeat period is lengthened: the nanoseconds that it had."""
-_LONG_HEARTBEAT_NS = 10_000_000_000
 
 
 class Settings(NamedTuple):
@@ -59,19 +54,15 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
         click.echo(line, err=True)
     with record:
         record.begin(hosts)
-        try:
-            for node in restart.in_order(hosts):
-                host = hosts[node.id]
-                lengthen_heartbeat(client)
-                restart.begin(node, host)
-                if settings.drain:
-                    restart.drain(node, host)
-                restart.confirm(node, host)
-                host.activate()
-                restart.finish(node.id, host, new)
-                click.echo(f"{node.description.hostname} runs Swarmlet {new}.")
-        finally:
-            restore_heartbeat(client)
+        for node in restart.in_order(hosts):
+            host = hosts[node.id]
+            restart.begin(node, host)
+            if settings.drain:
+                restart.drain(node, host)
+            restart.confirm(node, host)
+            host.activate()
+            restart.finish(node.id, host, new)
+            click.echo(f"{node.description.hostname} runs Swarmlet {new}.")
     if not hosts and not has_reinstalled:
         click.echo(f"Nothing to upgrade: the nodes have version {new}.")
 
@@ -85,33 +76,3 @@ def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], hint: str) -> None
             if version_key(running := node.description.swarmlet_version) > version_key(new)
         ]
     )
-
-
-def lengthen_heartbeat(client: Client) -> None:
-    """Lengthens the heartbeat period if a node has version 0.1, so that restarting nodes do not go Down.
-
-    Raises CliError.
-    """
-
-    def lengthen(cluster: pb.Cluster) -> None:
-        cluster.spec.labels[_HEARTBEAT_LABEL] = str(cluster.spec.dispatcher.heartbeat_period_ns)
-        cluster.spec.dispatcher.heartbeat_period_ns = _LONG_HEARTBEAT_NS
-
-    is_short = client.get(pb.Cluster).spec.dispatcher.heartbeat_period_ns < _LONG_HEARTBEAT_NS
-    if is_short and not all(map(announces_restarts, client.find(pb.Node))):
-        client.update(pb.Cluster, None, lengthen)
-
-
-def restore_heartbeat(client: Client) -> None:
-    """Undoes `lengthen_heartbeat`, also that of an earlier run. Only warns if it cannot."""
-
-    def restore(cluster: pb.Cluster) -> None:
-        before, dispatcher = cluster.spec.labels.pop(_HEARTBEAT_LABEL, ""), cluster.spec.dispatcher
-        if before.isdecimal() and dispatcher.heartbeat_period_ns == _LONG_HEARTBEAT_NS:
-            dispatcher.heartbeat_period_ns = int(before)
-
-    try:
-        if _HEARTBEAT_LABEL in client.get(pb.Cluster).spec.labels:
-            client.update(pb.Cluster, None, restore)
-    except CliError:
-        click.echo("WARNING: if this run lengthened the heartbeat period, the next one restores it", err=True)

@@ -3,7 +3,7 @@
 A thread owns the journal meanwhile. Nothing in here changes the log, the term, the vote or the commit index,
 and nothing that is sent says that anything is on disk. What needs any of that waits for the next round.
 
-All that is sent is what earlier versions understand: heartbeats, and replies that neither confirm nor reject.
+All that is sent are heartbeats, and replies that neither confirm nor reject.
 """
 
 from __future__ import annotations

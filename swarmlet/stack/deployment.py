@@ -14,7 +14,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Conflict, NotFound, SwarmletError, TooOld
+from swarmlet.api.errors import Conflict, NotFound, SwarmletError
 from swarmlet.compose.up.names import service_name
 from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.convergence.goal import Goal
@@ -138,13 +138,9 @@ class Deployment:
             pb.NamesOnNetwork(network_id=self._ids.get(("network", network), network), names=sorted(names))
             for network, names in stack.dns_names.items()
         ]
-        with suppress(TooOld):
-            await self._cluster(
-                "reserve_names",
-                name=stack.name,
-                networks=networks,
-                other_service_names=sorted(stack.inactive),
-            )
+        await self._cluster(
+            "reserve_names", name=stack.name, networks=networks, other_service_names=sorted(stack.inactive)
+        )
 
     def _moves_from(self, service: pb.Service | None, handover: Handover) -> list[RouteMove]:
         """Returns the planned moves of routes away from the service that use this kind of handover."""

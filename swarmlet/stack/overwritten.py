@@ -13,7 +13,6 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
-from swarmlet.api.features import DEPLOYMENT_RECORDS_LEVEL
 from swarmlet.compose.export import describe_service
 from swarmlet.control.changes.revision_changes import readable_spec, scale_like
 from swarmlet.registry.reference import with_tag
@@ -40,8 +39,6 @@ _ENTRY_NAMES = (("published", "protocol"), ("target",), ("source",), ("host", "p
 
 async def overwritten_settings(cluster: Cluster, plan: DeploymentPlan, state: State) -> list[str]:
     """Returns warnings about manual changes that the plan would overwrite. Raises SwarmletError."""
-    if state.cluster.feature_level < DEPLOYMENT_RECORDS_LEVEL:
-        return []
     networks = {network.id: name for name, network in state.networks.items()}
     warnings: list[str] = []
     for change in plan.services:

@@ -11,8 +11,6 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.errors import TooOld
-from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.updatestate import is_rolling_back
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
@@ -117,7 +115,7 @@ async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
     service, present = deepcopy(current), {network.id for network in state.networks.values()}
     attachments = service.previous_spec.task_template.networks
     gone = [attachment for attachment in attachments if attachment.target not in present]
-    if gone and state.cluster.feature_level >= DEPLOYMENTS_LEVEL:
+    if gone:
         # A network that has the name now takes its place.
         names = network_names((await cluster("list_revisions", reference=current.id)).revisions)
         for attachment in gone:
@@ -256,12 +254,9 @@ async def _query_manager(
     if not specs:
         return {}, []
     removed = [target.current.id for target in targets if target.spec is None and target.current is not None]
-    try:
-        response = await cluster(
-            "preview_services", specs=specs, removed_service_ids=removed, networks=networks, losses_shown=True
-        )
-    except TooOld:
-        return {}, ["it is unknown whether all tasks would find a node: this manager runs an older version"]
+    response = await cluster(
+        "preview_services", specs=specs, removed_service_ids=removed, networks=networks, losses_shown=True
+    )
     return {service.name: service for service in response.services}, [
         f"it is unknown whether the tasks of {service.name} would find a node: there are too many to try"
         for service in response.services

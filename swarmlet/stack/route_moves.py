@@ -12,7 +12,6 @@ from enum import Enum, auto
 from graphlib import CycleError, TopologicalSorter
 
 from swarmlet.api import pb
-from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
 from swarmlet.rules.data.volumes import written_volumes
 from swarmlet.rules.routes.spec import route_name, target_ports
 from swarmlet.stack.state import State
@@ -46,8 +45,6 @@ def plan_moves(
     removed: Collection[pb.Service],
 ) -> list[RouteMove]:
     """Returns the route moves that need no downtime. For other routes, the old owner is changed first."""
-    if state.cluster.feature_level < ROUTE_TRAFFIC_LEVEL:
-        return []
     owners = {route_name(route): key for key, spec in specs.items() for route in spec.endpoint_spec.routes}
     current = {key: state.services[spec.name] for key, spec in specs.items() if spec.name in state.services}
     moves = [

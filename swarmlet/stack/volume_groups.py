@@ -28,7 +28,7 @@ def plan_claims(
     volumes: Collection[pb.Volume],
     nodes: VolumeNodes,
     *,
-    pins_paths: bool = False,
+    pins_paths: bool = True,
     deployed: Collection[pb.ServiceSpec] = (),
 ) -> dict[str, pb.Node]:
     """Returns the node for each new volume or path that must be claimed before the services are created.

@@ -1,7 +1,7 @@
 """Remembers the virtual IPs of removed services, because clients such as nginx resolve a name only once.
 
 `control` records them, and the allocator gives them back. They are preferences, not reservations: a network
-without other free addresses assigns them to anybody, and so does a leader of an older version.
+without other free addresses assigns them to anybody.
 """
 
 from __future__ import annotations

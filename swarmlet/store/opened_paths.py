@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from swarmlet.api import pb
-from swarmlet.rules.routes.older_nodes import is_guarded
-from swarmlet.rules.routes.spec import route_name, wildcard_of
+from swarmlet.rules.routes.spec import is_guarded, route_name, wildcard_of
 from swarmlet.store.routes import all_routes, route_for
 from swarmlet.store.tables import Tables
 

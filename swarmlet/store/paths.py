@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from itertools import count
 
 from swarmlet.api import pb
-from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.taskstate import has_run, is_desired_up
 from swarmlet.rules.data.storage import is_shared, written_paths
 from swarmlet.rules.data.volumes import SHARED, VolumeKey
@@ -70,8 +69,6 @@ def locate_path(view: Tables, task: pb.Task, path: str, placement: pb.Placement)
 
 def path_key(view: Tables, task: pb.Task, path: str, placement: pb.Placement) -> VolumeKey | None:
     """Returns the key of the claim that the task follows or makes for a host path; None if it needs none."""
-    if view.feature_level < PATH_CLAIMS_LEVEL:
-        return None
     if not placement.pin_volumes and not view.volume_claims.count("name", path):
         return None
     location = locate_path(view, task, path, placement)

@@ -7,9 +7,8 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.rules.routes.older_nodes import is_guarded
 from swarmlet.rules.routes.router import ROUTER_NAME
-from swarmlet.rules.routes.spec import route_name, target_ports, wildcard_of
+from swarmlet.rules.routes.spec import is_guarded, route_name, target_ports, wildcard_of
 from swarmlet.rules.services.updates import last_good_spec
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange

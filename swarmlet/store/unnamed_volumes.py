@@ -9,7 +9,6 @@ from __future__ import annotations
 import posixpath
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.rules.data.volumes import inherits_unnamed
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import placement_of
@@ -17,7 +16,7 @@ from swarmlet.store.volumes import placement_of
 
 def keeps_unnamed(view: Tables, task: pb.Task) -> bool:
     """Whether the task's slot keeps its unnamed volumes from one task to the next."""
-    return view.feature_level >= VOLUME_SAFEGUARDS_LEVEL and inherits_unnamed(task, placement_of(view, task))
+    return inherits_unnamed(task, placement_of(view, task))
 
 
 def unadopted(task: pb.Task) -> list[pb.UnnamedVolume]:

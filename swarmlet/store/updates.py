@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.features import CAUSES_LEVEL, LAST_GOOD_LEVEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.rules.services import updates
@@ -17,7 +16,7 @@ from swarmlet.store.tables import Tables
 
 
 def after_event(view: Tables, current: pb.Service, event: updates.Event, now: datetime) -> pb.Service:
-    """Returns the service after the event, without the fields that an older leader would not maintain."""
+    """Returns the service after the event."""
     is_submitted, was_verified = isinstance(event, updates.SpecSubmitted), updates.is_verified(current)
     if (
         isinstance(event, updates.SpecSubmitted)
@@ -35,10 +34,6 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
         if not is_submitted:
             note_rollback(service, current.spec)
             _restore_needs(view, service)
-    if view.feature_level < LAST_GOOD_LEVEL:
-        service.ClearField("last_good")
-    if view.feature_level < CAUSES_LEVEL and service.update_status.cannot_roll_back:
-        service.update_status.cannot_roll_back = False
     return service
 
 

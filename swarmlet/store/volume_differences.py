@@ -8,17 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_DIFFERENCES_LEVEL
 from swarmlet.store.tables import Tables
 
 
 def shorten(change: pb.StoreChange, view: Tables) -> None:
     """In an update of a node, replaces the lists of its volumes by the names that were added or removed."""
     base = _base(change, view)
-    if base is None or not base.names or view.feature_level < VOLUME_DIFFERENCES_LEVEL:
+    if base is None or not base.names:
         return
     inventory = change.object.node.description.volumes
-    # Only sorted lists come back as they were, and older nodes do not sort theirs.
+    # Only sorted lists come back as they were, and releases up to 0.9 stored unsorted ones.
     lists = (list(inventory.names), list(inventory.empty))
     if inventory.names and all(names == sorted(dict.fromkeys(names)) for names in lists):
         _toggle(inventory, base)

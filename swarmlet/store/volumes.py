@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
@@ -45,7 +44,7 @@ USES_MAX = 256
 def is_pinned(view: Tables, placement: pb.Placement) -> bool:
     """Whether tasks with this placement claim their volumes."""
     cluster = view.cluster()
-    if cluster is None or cluster.feature_level < VOLUME_CLAIMS_LEVEL:
+    if cluster is None:
         return False
     is_set = placement.HasField("pin_volumes")
     return placement.pin_volumes if is_set else cluster.spec.orchestration.pin_volumes
@@ -250,9 +249,8 @@ def without_former(nodes: Sequence[pb.Node]) -> list[pb.Node]:
 
 
 def can_mark(node: pb.Node) -> bool:
-    """Whether the node is up, and its version can mark volumes as superseded."""
-    is_up = node.status.state == pb.NODE_STATE_READY
-    return is_up and node.description.feature_level >= VOLUME_SAFEGUARDS_LEVEL
+    """Whether the node is up, and so can mark volumes as superseded."""
+    return node.status.state == pb.NODE_STATE_READY
 
 
 def marks_of(view: Tables, name: str, node: pb.Node) -> list[pb.VolumeMark]:
@@ -336,8 +334,6 @@ def write_claim(
 
 def missing_uses(view: Tables, claim: pb.VolumeClaim, task: pb.Task) -> list[pb.VolumeUse]:
     """Returns the task's uses of the claimed volume that the claim does not list yet, and has room for."""
-    if view.feature_level < PATH_CLAIMS_LEVEL:
-        return []
     name = claim.spec.name
     uses = [
         pb.VolumeUse(

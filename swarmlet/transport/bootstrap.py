@@ -37,7 +37,6 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import (
-    FailedPrecondition,
     InvalidArgument,
     PermissionDenied,
     SwarmletError,
@@ -388,11 +387,7 @@ class _Client:
             raise self._not_a_manager() from error
         if status != 200:
             secret = (request.token or request.renewal.token) if request else ""
-            refusal = self._error_from_response(headers.get(_CODE_HEADER), body, secret)
-            if request and request.HasField("renewal") and isinstance(refusal, Unauthenticated):
-                # It knows no proofs, and misses the token of a join.
-                raise FailedPrecondition("the leader's version renews no expired certificates: upgrade it")
-            raise refusal
+            raise self._error_from_response(headers.get(_CODE_HEADER), body, secret)
         try:
             return response.FromString(body)
         except DecodeError as error:

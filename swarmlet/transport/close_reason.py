@@ -8,14 +8,12 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, from_code
 
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
-_ENDED = "the manager ended the session"
-"""Releases up to 0.5 know an orderly end only by these words: do not change them."""
 
 
 class SessionEnded(Unavailable):
     """The manager has ended the session, and nothing went wrong."""
 
-    def __init__(self, message: str = _ENDED) -> None:
+    def __init__(self, message: str = "the manager ended the session") -> None:
         super().__init__(message)
 
 
@@ -33,6 +31,6 @@ def reason_of(end: pb.SessionEnd) -> SwarmletError:
     """Returns the error that a SessionEnd message encodes."""
     if end.HasField("leader_address"):
         return NotLeader(end.leader_address)
-    if end.is_orderly or end.message == _ENDED:
+    if end.is_orderly:
         return SessionEnded(end.message)
     return from_code(_CODES.get(end.code, grpc.StatusCode.UNKNOWN), end.message)

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import BOUND_VOLUMES_LEVEL
 from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
 from swarmlet.backups.databases.databases import DATABASES, can_load
 from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES, format_time, newest
@@ -223,11 +222,6 @@ def why_not_in_place(view: Tables, key: VolumeKey, node: pb.Node) -> str:
         return (
             f"volume {key.name} cannot be restored in place, because its driver options bind no "
             f'folder: "swarmlet volume restore --into NAME {key.name}" fills a new volume instead'
-        )
-    if options and node.description.feature_level < BOUND_VOLUMES_LEVEL:
-        return (
-            f"Swarmlet on {view.hostname(node.id)} is too old to restore volume {key.name}, "
-            "which binds a folder: upgrade it"
         )
     return ""
 

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound
-from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.backups.databases.databases import dump_command, in_shell
 from swarmlet.backups.jobs import DEFAULT_RETENTION
@@ -215,9 +214,6 @@ class Operations:
             raise TransientError(
                 f"no task of {name} is running on its data, so its backup command cannot run"
             )
-        if (self._view.nodes.get(task.node_id) or pb.Node()).description.feature_level < BACKUPS_LEVEL:
-            hostname = self._view.hostname(task.node_id)
-            raise FailedPrecondition(f"Swarmlet on {hostname} is too old for backup commands: upgrade it")
         command = pb.ExecSpec(command=in_shell(dump_command(service.spec.backup)))
         pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
         unread = unread_data(self._view, service, task, self._now())[:VOLUMES_SHOWN_MAX]

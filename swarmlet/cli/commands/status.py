@@ -13,16 +13,11 @@ from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.flags import template_flag
 from swarmlet.cli.output.formatting import echo_rendered
 from swarmlet.client import pb
-from swarmlet.client.errors import CliError, DaemonError
 from swarmlet.client.options import GlobalOptions
 
 if TYPE_CHECKING:
     from swarmlet.cli.output.format_template import Fields
 
-_TOO_OLD = (
-    "This daemon runs an older version of Swarmlet, which cannot tell its problems to this command. "
-    '"swarmlet dashboard" shows them, and "swarmlet node upgrade" upgrades the nodes.'
-)
 _NOT_CURRENT = "This is the last state that this manager knows; no leader has confirmed it."
 
 
@@ -61,15 +56,9 @@ def status(ctx: click.Context, template: str | None, *, shows_all: bool) -> None
 
 
 def _list_problems(options: GlobalOptions, request: pb.ListProblemsRequest) -> pb.ListProblemsResponse:
-    from swarmlet.transport.ttrpc.blocking import StatusCode
 
     client = options.connect()
-    try:
-        return client.read(client.local.ListProblems, request)
-    except DaemonError as error:
-        if error.code is StatusCode.UNIMPLEMENTED:
-            raise CliError(_TOO_OLD) from None
-        raise
+    return client.read(client.local.ListProblems, request)
 
 
 def _template_fields(problem: pb.ListedProblem) -> Fields:

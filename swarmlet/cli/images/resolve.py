@@ -18,7 +18,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.pushed_images import PUSH_AGAIN, is_pushed, repository_of
 from swarmlet.client.client import Client
-from swarmlet.client.errors import CliError, DaemonError, fail_with
+from swarmlet.client.errors import CliError, fail_with
 from swarmlet.client.registry_auth import registry_auth
 from swarmlet.client.requests import warn
 from swarmlet.compose import IMAGE_LABEL
@@ -26,7 +26,6 @@ from swarmlet.registry.logins import login_for
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
 from swarmlet.registry.reference import ImageReference, have_same_registry, with_tag
 from swarmlet.rules.services.unpinned_images import is_unpinned, misses_rebuild, rebuild_warning
-from swarmlet.transport.ttrpc.blocking import StatusCode
 
 
 @dataclass
@@ -116,13 +115,7 @@ def rebuild_warnings(client: Client, updates: Iterable[tuple[pb.Service, pb.Serv
 
 
 def list_images(client: Client) -> Sequence[pb.ListedImage]:
-    """The pushed images; none on a daemon that is too old for them."""
-    try:
-        return client.read(client.control.ListImages, pb.ListImagesRequest()).images
-    except DaemonError as error:
-        if error.code is StatusCode.UNIMPLEMENTED:
-            return []
-        raise
+    return client.read(client.control.ListImages, pb.ListImagesRequest()).images
 
 
 def pushed_repository(image: str) -> str:
@@ -184,12 +177,7 @@ def _retry_with_stored_logins(client: Client, lookups: Collection[Lookup]) -> No
     if not by_id:
         return
     request = pb.ResolveImagesRequest(images={key: lookup.image for key, lookup in by_id.items()})
-    try:
-        response = client.read(client.control.ResolveImages, request)
-    except DaemonError as error:
-        if error.code is StatusCode.UNIMPLEMENTED:
-            return
-        raise
+    response = client.read(client.control.ResolveImages, request)
     for service_id, resolved in response.images.items():
         lookup, pinned_image = by_id[service_id], PinnedImage.from_message(resolved)
         if lookup.login and not pinned_image.reason:

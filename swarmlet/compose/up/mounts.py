@@ -84,8 +84,6 @@ class Mounts:
         """By service: what needs attention."""
         self.missing_volumes: dict[str, list[str]] = {}
         """By service: the external volumes that no node has."""
-        self.risks: dict[str, list[str]] = {}
-        """By service: why a node might delete files that git did not track."""
 
     def translate(self, name: str, service: dict[str, Any]) -> None:
         """Converts the service's mounts to `volumes` and additional `configs`, in place. Records errors."""
@@ -145,10 +143,10 @@ class Mounts:
         return Path(mount["source"]) in self._data
 
     def _note_image_files(self, service: str, mount: Mount) -> None:
-        """Adds a notice if a data volume is or was seeded with the image's files, as older nodes do."""
+        """Adds a notice if a data volume is or was seeded with the image's files, as without root."""
         layout, target = self._deployed.layout, mount.get("target", "")
         volume = self._sources.volume_name(Path(mount["source"]))
-        name, node = service_name(self._stack, service), layout.older_node(volume)
+        name, node = service_name(self._stack, service), layout.unable_node(volume)
         labels = layout.specs.get(name, pb.ServiceSpec()).labels
         if volume not in self._deployed.volumes and node and not mount.get(SECONDARY):
             text = f"on {node}, the new volume starts with the image's files at {target}"
@@ -160,7 +158,7 @@ class Mounts:
             return
         image = self._services[service].get("image", "IMAGE")
         listing = shlex.join(["docker", "run", "--rm", "--entrypoint", "ls", image, "-A", target])
-        first = f"run this version of Swarmlet as root on {node}, " if node else ""
+        first = f"run Swarmlet as root on {node}, " if node else ""
         remedy = (
             f'Under Compose the folder lacks them. "{listing}" names them. If they are in the way, {first}'
             f'remove them in a task, and run "swarmlet compose up --force-recreate {service}"'
@@ -185,17 +183,6 @@ class Mounts:
         name = declared.get("name") or key
         if declared.get("external") and remote is not None and name not in {*self._deployed.volumes, *remote}:
             self.missing_volumes.setdefault(service, []).append(name)
-
-    def _note_risk(self, service: str, mount: Mount) -> None:
-        """Records a risk if an older node would delete untracked files from the mount's volume."""
-        source = Path(mount["source"])
-        volume = self._sources.volume_name(source)
-        node = self._deployed.older_holders.get(volume)
-        if node and self._sources.kinds[source] is Kind.FOLDER and self.packer.lacks_archive(source):
-            self.risks.setdefault(service, []).append(
-                f"{node} would delete from volume {volume} what was once sent from {self._shown(mount)} and "
-                f"is not sent now, also uploads that git does not track: upgrade Swarmlet on {node} first"
-            )
 
     def propose(self) -> list[Entry]:
         """Returns proposed `files` and `data` entries for mounted paths that have no declared owner."""
@@ -251,7 +238,7 @@ class Mounts:
             return ""
         line = ". What a task writes there is lost when it is replaced"
         if source not in self._sources.chosen:
-            obstacle = self._deployed.obstacle if source.is_dir() else self._deployed.file_obstacle
+            obstacle = self._deployed.obstacle
             text = f"{self._shown(mount)}: what a task writes there is lost when it is replaced"
             self.notices[service].append(Notice(text, obstacle and f"To keep it, {obstacle}"))
         return line
@@ -318,7 +305,7 @@ class Mounts:
         self.sources[name] = Source(path, self._relative(path))
         self.volumes[f"/{name}"] = {"name": name}
         labels = {**labels, INNER_LABEL: ""} if mount.get(INNER) else labels
-        # An older node has only the engine's copy of the image's files to give a data folder its owner.
+        # A node without root has only the engine's copy of the image's files to give a data folder its owner.
         options = {"labels": labels, "nocopy": FOLDER_LABEL in labels or SECONDARY in mount}
         retained_keys = {
             key: value for key, value in mount.items() if key not in ("bind", LOCAL, INNER, SECONDARY)
@@ -337,7 +324,7 @@ class Mounts:
         if mount["type"] == "bind":
             if mount.get("read_only") or not is_data_path(source):
                 return "the node's own"
-            if pinned and self._deployed.pins_paths:
+            if pinned:
                 return "the node's own, made if it is missing. Pinned, unless it is on a shared file system"
             return "the node's own, made if it is missing. A task on another node does not see its data"
         if mount["type"] != "volume":
@@ -385,8 +372,6 @@ class Mounts:
             line += f", without the data in {', '.join(data)}"
         line += self.packer.changes[key].describe()
         self._add_change_notices(service, key)
-        if not source.is_file():
-            self._note_risk(service, mount)
         return [{**part, **common} for part in parts], line + self.packer.credential_notes.get(source, "")
 
     def _default_owner(self, source: Path, status: os.stat_result) -> tuple[str, str]:

@@ -95,7 +95,7 @@ class Packer:
         self._packed[key] = parts, entries
         return parts, entries
 
-    def lacks_archive(self, source: Path) -> bool:
+    def _lacks_archive(self, source: Path) -> bool:
         """Whether the source was sent into a volume, but no service still has the archive of its files."""
         has_volume = self._sources.volume_name(source) in self._deployed.folders
         return has_volume and self._relative(source) not in self._deployed.sources
@@ -134,7 +134,7 @@ class Packer:
         self, key: str, name: str, source: Path, hidden: Set[Path]
     ) -> tuple[bytes, list[folders.Entry]]:
         """Returns the folder's archive, including deployed files that stay, and its local entries."""
-        is_volume, lacks_archive = self._sources.kinds[source] is Kind.FOLDER, self.lacks_archive(source)
+        is_volume, lacks_archive = self._sources.kinds[source] is Kind.FOLDER, self._lacks_archive(source)
         deployed = self._deployed.archives.get(self._relative(source), list)()
         # A volume that was removed takes its files with it.
         if not deployed and (lacks_archive or not is_volume):

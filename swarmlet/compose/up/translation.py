@@ -63,8 +63,6 @@ class Translation:
     """By volume: the path of the project that it stands for."""
     copied: Sequence[str] = ()
     """The paths of the project of which each task gets a copy."""
-    risks: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """By service: why a node might delete files that git did not track."""
     edited: Mapping[str, Sequence[Path]] = field(default_factory=dict)
     """By config of a mount: the paths that differ from the deployed ones, if the config does."""
     checkout_notices: Sequence[Notice] = ()
@@ -77,12 +75,7 @@ class Translation:
         return list(dict.fromkeys(notice for key in keys for notice in self.notices.get(key, ())))
 
     def check_volumes(self, keys: Collection[str], *, allows_loss: bool = False) -> None:
-        """Raises FailedPrecondition if one of these services lacks an external volume, or may lose files."""
-        risks = dict.fromkeys(risk for key in keys for risk in self.risks.get(key, ()))
-        if risks and not allows_loss:
-            raise FailedPrecondition(
-                "\n".join([*risks, "Nothing was changed. To go on all the same, use --allow-data-loss"])
-            )
+        """Raises FailedPrecondition if one of these services lacks an external volume."""
         if missing := sorted({name for key in keys for name in self.missing_volumes.get(key, ())}):
             raise FailedPrecondition(
                 f"external volume {', '.join(missing)} not found on any node. Bring its data with "
@@ -159,7 +152,6 @@ def translate(
         mounts.missing_volumes,
         mounts.sources,
         mounts.copied,
-        risks=mounts.risks,
         edited=mounts.packer.edited,
         checkout_notices=checkout_notices,
         proposal=mounts.propose(),

@@ -17,7 +17,6 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
-from swarmlet.api.features import PUSHED_IMAGES_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.api.pushed_images import (
     COPIES,
@@ -322,7 +321,6 @@ class ImageTransfers:
 
 
 def _validate(view: Tables, request: pb.PushImageRequest) -> None:
-    require_feature("pushing images", PUSHED_IMAGES_LEVEL, view.feature_level)
     spec = request.spec
     if spec.ByteSize() > SPEC_BYTES_MAX or len(request.layers.diff_ids) > LAYERS_MAX:
         raise InvalidArgument("the image has too many platforms or layers")

@@ -18,7 +18,6 @@ from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, RUN_SPECS_LEVEL, require_feature
 from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from, new_id
 from swarmlet.api.taskstate import UNDEPLOYED_PREFIX, is_occupying, is_terminal, is_to_run
@@ -92,7 +91,6 @@ class Runs:
         first = await anext(requests, None)
         if first is None or not first.reference:
             raise InvalidArgument("the first request names a service")
-        require_feature("service run", DEPLOYMENTS_LEVEL, self._store.view.feature_level)
         started, created_id = False, ""
 
         def make_task(view: Tables, task_id: str) -> pb.Task:
@@ -248,7 +246,6 @@ class Runs:
 
 def _with_spec(view: Tables, requested: pb.ServiceSpec, checks: AdmissionChecks) -> pb.Service:
     """Validates the spec like a new service's, and returns a service with it. Nothing is stored."""
-    require_feature("a one-off task with settings of its own", RUN_SPECS_LEVEL, view.feature_level)
     spec = deepcopy(requested)
     fill_defaults(spec)
     validate_service_spec(spec, checks)

@@ -13,7 +13,6 @@ from datetime import UTC, datetime
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
-from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.api.updatestate import UPDATING
@@ -25,7 +24,7 @@ from swarmlet.control.operations.volume_companions import (
     slots_of_volumes,
     with_companions,
 )
-from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
+from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of
 from swarmlet.placement.fit import NEW_DATA_FILTERS, model_task, why_never_fit, why_unfit
 from swarmlet.rules.data.volumes import (
     NAME_LENGTH_MAX,
@@ -79,9 +78,9 @@ class _MovePlan:
     staying: dict[VolumeKey, str] = field(default_factory=dict)
     """The companions that cannot move, each with the reason."""
 
-    def keys(self, view: Tables, key: VolumeKey, *, takes_others: bool) -> list[VolumeKey]:
-        """Returns the volumes to move: `key` and, with `takes_others`, its companions."""
-        return with_companions(view, key, self.source, self.target, self.staying) if takes_others else [key]
+    def keys(self, view: Tables, key: VolumeKey) -> list[VolumeKey]:
+        """Returns the volumes to move: `key` and its companions."""
+        return with_companions(view, key, self.source, self.target, self.staying)
 
 
 async def move_volume(
@@ -98,14 +97,13 @@ async def move_volume(
     if request.cancel:
         await store.update(lambda transaction: _cancel(transaction, key), operation_id=request.operation_id)
     elif store.operation_index(request.operation_id) is None:
-        require_claims(view)
         target = find_host(view, request.node, own_id=own_id)
-        if request.takes_others and (response := _earlier_move(view, key, target)):
+        if response := _earlier_move(view, key, target):
             yield response
             return
-        plan = await _plan(view, agents, key, target, takes_others=request.takes_others)
+        plan = await _plan(view, agents, key, target)
         claim_ids = [moved.claim_id for moved in plan.moves]
-        is_accepted = not request.takes_others or set(request.accepted_claim_ids) == set(claim_ids)
+        is_accepted = set(request.accepted_claim_ids) == set(claim_ids)
         if not is_accepted and (warnings := await _warnings(view, agents, plan)):
             yield pb.MoveVolumeResponse(is_proposal=True, claim_ids=claim_ids, warnings=warnings)
             return
@@ -152,13 +150,11 @@ def _describe_last_move(view: Tables, key: VolumeKey) -> pb.MoveVolumeResponse:
     )
 
 
-async def _plan(
-    view: Tables, agents: AgentCaller, key: VolumeKey, target: pb.Node, *, takes_others: bool
-) -> _MovePlan:
+async def _plan(view: Tables, agents: AgentCaller, key: VolumeKey, target: pb.Node) -> _MovePlan:
     """Checks and plans the move of the volume and its companions. Raises NotFound and FailedPrecondition."""
     check_not_moving(view, key.name)
     plan = _MovePlan(_source(view, key), target)
-    while unplanned := [k for k in plan.keys(view, key, takes_others=takes_others) if k not in plan.moves]:
+    while unplanned := [k for k in plan.keys(view, key) if k not in plan.moves]:
         next_key = unplanned[0]
         try:
             _check(view, next_key, plan.source, target)
@@ -231,7 +227,7 @@ def _begin(transaction: Transaction, key: VolumeKey, plan: _MovePlan, request: p
     view = transaction.view
     target = find_host(view, plan.target.id, own_id="")
     source = _source(view, key)
-    keys = plan.keys(view, key, takes_others=request.takes_others)
+    keys = plan.keys(view, key)
     if source.id != plan.source.id or set(keys) != plan.moves.keys():
         raise FailedPrecondition(f"the claim or the users of volume {key.name} have just changed: try again")
     for moved, move in plan.moves.items():
@@ -323,10 +319,9 @@ def driver_options(view: Tables, name: str, node_id: str) -> dict[str, str]:
 def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
     """Raises FailedPrecondition if the volume cannot get new data on that node."""
     hostname = view.hostname(node.id)
-    require_feature("replacing a volume's data", VOLUME_SAFEGUARDS_LEVEL, view.feature_level)
     check_not_moving(view, key.name)
     if not can_mark(node):
-        raise FailedPrecondition(f"node {hostname} is down, or its version of Swarmlet is too old")
+        raise FailedPrecondition(f"node {hostname} is down")
     _check_target(view, key, node)
     if reason := why_never_fit(node, following_tasks(view, key)):
         raise FailedPrecondition(f"{reason}: {_PLACEMENT_ADVICE}")

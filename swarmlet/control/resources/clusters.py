@@ -9,10 +9,6 @@ from urllib.parse import urlsplit
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
-from swarmlet.api.features import (
-    DEPLOYMENTS_LEVEL,
-    require_feature,
-)
 from swarmlet.api.field_marks import require_features
 from swarmlet.api.wire import ELECTION_TICKS_MAX
 from swarmlet.ca import rotation, tokens, unlockkey
@@ -98,7 +94,6 @@ def _set_notify_url(cluster: pb.Cluster, url: str) -> None:
     cluster.ClearField("notifications")
     if not url:
         return
-    require_feature("--notify", DEPLOYMENTS_LEVEL, cluster.feature_level)
     try:
         parts = urlsplit(url)
         is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
-from swarmlet.api.features import NETWORK_OPTIONS_LEVEL, NETWORK_PLUGINS_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
@@ -47,7 +46,7 @@ class Networks(ControlBase):
         fill_network_defaults(network.spec)
         validate_network_spec(network.spec)
         make_canonical(network.spec)
-        warnings = [*_address_warnings(self.store.view, network), *encryption_warnings(network.spec)]
+        warnings = [*_address_warnings(network), *encryption_warnings(network.spec)]
         if unused := networks.unused_options(network.spec):
             warnings.append(f"these options are stored, but have no effect: {', '.join(unused)}")
 
@@ -56,8 +55,6 @@ class Networks(ControlBase):
             if view.networks.get(network.id) is not None:
                 return
             check_new_network(view, network)
-            if _has_lan_addresses(network) and not _has_older_engines(view):
-                network.node_feature_level = NETWORK_OPTIONS_LEVEL
             transaction.create(network)
 
         index = await self._commit(operation_id, create)
@@ -130,8 +127,6 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
     if current is not None:
         raise AlreadyExists(f"ingress network ({current.id}) is already present")
     check_overlay_options(network.spec)
-    if network.spec.config_from.network:
-        require_feature("--config-from", NETWORK_OPTIONS_LEVEL, view.feature_level)
     _check_plugins(view, network.spec)
     _check_pools(view, network)
 
@@ -145,25 +140,10 @@ def lan_warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
     for network in filter(
         None, (view.networks.get(target) or view.networks.by_name(target) for target in targets)
     ):
-        yield from _address_warnings(view, network)
+        yield from _address_warnings(network)
 
 
-def _has_lan_addresses(network: pb.Network) -> bool:
-    """Whether the network is node-local, but gets its addresses from the cluster."""
-    return networks.is_node_local(network) and networks.has_cluster_addresses(network)
-
-
-def _has_older_engines(view: Tables) -> bool:
-    """Whether a node with an engine has a version that leaves addresses on a LAN to its engine."""
-    descriptions = (node.description for node in view.nodes)
-    return any(
-        description.engine.runtime == networks.ATTACHED_RUNTIME
-        and description.feature_level < NETWORK_OPTIONS_LEVEL
-        for description in descriptions
-    )
-
-
-def _address_warnings(view: Tables, network: pb.Network) -> Iterator[str]:
+def _address_warnings(network: pb.Network) -> Iterator[str]:
     """Yields a warning if tasks on different nodes may get the same address on a LAN."""
     spec = network.spec
     is_on_lan = networks.driver_of(spec) in networks.LAN_DRIVERS
@@ -172,8 +152,6 @@ def _address_warnings(view: Tables, network: pb.Network) -> Iterator[str]:
     same = f"tasks on different nodes may get the same address on network {spec.name}"
     if not any("." in config.subnet for config in spec.ipam_options.configs):
         yield f"{same}: create it with an IPv4 --subnet, or with --config-from"
-    elif not network.node_feature_level and _has_older_engines(view):
-        yield f'{same} until all nodes are upgraded; "swarmlet node ls" shows their versions'
 
 
 def _check_pools(view: Tables, network: pb.Network) -> None:
@@ -192,7 +170,7 @@ def _check_pools(view: Tables, network: pb.Network) -> None:
 
 
 def _check_plugins(view: Tables, spec: pb.NetworkSpec) -> None:
-    """Raises unless some node has the network's driver, and all managers know networks of plugins."""
+    """Raises unless some node has the network's driver."""
     driver = networks.driver_of(spec)
     if driver not in networks.BUILTIN_DRIVERS:
         plugins = (plugin for node in view.nodes for plugin in node.description.engine.plugins)
@@ -202,9 +180,3 @@ def _check_plugins(view: Tables, spec: pb.NetworkSpec) -> None:
                 f'could not find plugin {driver}: plugin "{driver}" not found on any node; install it, '
                 "or use overlay, bridge, macvlan or ipvlan"
             )
-    elif spec.ipam_options.driver.name == networks.DEFAULT_IPAM:
-        return
-    if view.feature_level < NETWORK_PLUGINS_LEVEL:
-        raise FailedPrecondition(
-            "networks of plugins need a newer version on all managers: upgrade them first"
-        )

@@ -10,7 +10,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
@@ -38,7 +37,6 @@ class Revisions(ControlBase):
     async def list_revisions(self, request: pb.ListRevisionsRequest) -> pb.ListRevisionsResponse:
         view = self.store.view
         service = find_named(view.services, request.reference)
-        require_feature("a service's history", DEPLOYMENTS_LEVEL, view.feature_level)
         revisions = revisions_of(view, service)
         for revision in revisions:
             revision.obstacle = _missing_reference(view, revision)
@@ -179,7 +177,6 @@ def check_deployment(deployment: pb.Deployment) -> None:
 
 def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.ServiceSpec:
     """The spec that takes the service back to a revision. Raises NotFound or FailedPrecondition."""
-    require_feature("going back to a revision", DEPLOYMENTS_LEVEL, view.feature_level)
     revisions = revisions_of(view, service)[-REVISIONS_SHOWN:]
     revision = next((candidate for candidate in revisions if candidate.number == number), None)
     name, first, last = service.spec.name, revisions[0].number, revisions[-1].number

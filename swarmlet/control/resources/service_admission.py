@@ -7,7 +7,6 @@ whose spec an earlier release has accepted can still be scaled and updated.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,7 +14,6 @@ from enum import Flag, auto
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import IPV6_PORTS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL, require_feature
 from swarmlet.api.field_marks import require_features
 from swarmlet.api.jobs import begin_run, is_empty_job, schedule_of
 from swarmlet.api.labels import STACK_LABEL
@@ -41,13 +39,11 @@ from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.control.validation.unrunnable import check_runnable
-from swarmlet.rules.data.project_files import folder_names, saved_files
 from swarmlet.rules.data.writers import mark_writer_like, rollback_refusal, second_writer_refusal
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.in_use import is_removed, stored_references
-from swarmlet.rules.services.port_targets import is_ipv6_only
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.rules.services.spec_changes import Change, classify
@@ -146,8 +142,6 @@ def _check(
         # The exception: a service whose privilege was withdrawn can only be changed so that it drops it.
         check_allowed(view, spec)
         require_features(spec, view.feature_level, current.spec)
-        for feature, level in sorted({*_features(spec)} - {*_features(current.spec)}):
-            require_feature(feature, level, view.feature_level)
         if refusal := second_writer_refusal(spec, current.spec, view.nodes):
             raise FailedPrecondition(refusal)
         for check in checks.service_support:
@@ -335,19 +329,6 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
     if is_forced or (before is None and after is None):
         is_beside = after is not None and after.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW
         begin_run(job.job_status, now, beside=is_beside)
-
-
-def _features(spec: pb.ServiceSpec) -> Iterator[tuple[str, int]]:
-    """Yields the spec's features that no annotated protobuf field reveals, each with its feature level."""
-    if any(
-        is_ipv6_only(port) and port.publish_mode == pb.PUBLISH_MODE_INGRESS
-        for port in spec.endpoint_spec.ports
-    ):
-        yield "publishing a port on an IPv6 address", IPV6_PORTS_LEVEL
-    if folder_names(spec.task_template.container_spec):
-        yield "a writable folder of a project", PROJECT_FOLDERS_LEVEL
-    if saved_files(spec.task_template.container_spec):
-        yield "keeping a writable file of a project", SAVED_FILES_LEVEL
 
 
 def check_references(

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
@@ -76,7 +75,6 @@ class Volumes(ControlBase):
 
         def claim(transaction: Transaction) -> None:
             view = transaction.view
-            require_claims(view)
             check_not_moving(view, key.name)
             if request.expected_hostname:
                 _claim_for_expected(transaction, key, request.expected_hostname)
@@ -268,11 +266,6 @@ def check_volumes_stay(view: Tables, service: pb.Service, spec: pb.ServiceSpec) 
             check_not_moving(view, name)
 
 
-def require_claims(view: Tables) -> None:
-    """Raises FailedPrecondition while a manager could not store a claim."""
-    require_feature("pinning volumes", VOLUME_CLAIMS_LEVEL, view.feature_level)
-
-
 def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str) -> None:
     """Claims a volume for a host that has not joined yet. Only another such claim is replaced."""
     view = transaction.view
@@ -293,7 +286,6 @@ def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str)
 
 def _check_path_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
     """Raises FailedPrecondition for a system path or, unless forced, a path claimed for another node."""
-    require_feature("pinning a path", PATH_CLAIMS_LEVEL, view.feature_level)
     hostname = view.hostname(node.id)
     claim = claim_of(view, key)
     if not is_data_path(key.name):

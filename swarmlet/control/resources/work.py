@@ -11,7 +11,6 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, Superseded
-from swarmlet.api.features import WORK_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.control.base import ControlBase
 from swarmlet.rules.commands.records import LEASE_SECONDS, describe_work, is_alive, unfinished
@@ -30,9 +29,7 @@ class CommandRecords(ControlBase):
     async def get_work(self, request: pb.GetWorkRequest) -> pb.GetWorkResponse:
         """Returns the command record of a subject, such as a stack, and the manager's current time."""
         view = self.store.view
-        response = pb.GetWorkResponse(
-            work=view.work.by_name(request.name), is_supported=view.feature_level >= WORK_LEVEL
-        )
+        response = pb.GetWorkResponse(work=view.work.by_name(request.name), is_supported=True)
         response.time.FromDatetime(self.now())
         return response
 
@@ -50,7 +47,6 @@ class CommandRecords(ControlBase):
 
         def begin(transaction: Transaction) -> None:
             view = transaction.view
-            require_feature("a record of work", WORK_LEVEL, view.feature_level)
             work = pb.Work(id=response.id, spec=spec, author=current_author(), started_at=request.started_at)
             work.expires_at.seconds = int(self.now().timestamp()) + LEASE_SECONDS
             response.ClearField("overtaken")

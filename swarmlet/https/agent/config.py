@@ -34,9 +34,8 @@ from swarmlet.https.agent.options import (
 )
 from swarmlet.https.router.traffic import HOOK_PATH
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.routes.older_nodes import is_guarded, real_routes
 from swarmlet.rules.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
-from swarmlet.rules.routes.spec import route_name, target_in_endpoint, wildcard_of
+from swarmlet.rules.routes.spec import is_guarded, route_name, target_in_endpoint, wildcard_of
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 THUMBPRINT_HEADER: Final = "Swarmlet-Thumbprint"
@@ -91,7 +90,7 @@ def traefik_config(
     middlewares: Json = _MIDDLEWARES | recorded_routes(table)
     transports: Json = {"tasks": _TRANSPORT}
     options = OptionTranslator(table, access, routers, middlewares)
-    hosts = _host_rules(route.host for service in table.services for route in real_routes(service))
+    hosts = _host_rules(route.host for service in table.services for route in service.routes)
     for route, service_name, tasks in _serving_services(table):
         name = traefik_name(route)
         options.add_route(route, hosts[route.host], _router(route, hosts[route.host], name))
@@ -242,7 +241,7 @@ def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, str, Tas
         if not service.routes:
             continue
         tasks = list(_tasks(service, pb.ENDPOINT_STATE_ACTIVE, table.ingress_id))
-        for route in real_routes(service):
+        for route in service.routes:
             serves = not route.target_port or any(target_in_endpoint(route, task) for task, _ in tasks)
             rank = (serves, is_guarded(route), service.service_id)
             candidates[route_name(route)].append((rank, route, service.service_name, tasks))

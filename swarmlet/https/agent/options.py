@@ -26,9 +26,8 @@ from swarmlet.https.agent.user_headers import (
 )
 from swarmlet.https.routes.parsing import PATH_LENGTH_MAX
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.routes.older_nodes import is_guarded, real_routes
 from swarmlet.rules.routes.router import AGENT_ENTRY_POINT, AGENT_PORT
-from swarmlet.rules.routes.spec import route_name
+from swarmlet.rules.routes.spec import is_guarded, route_name
 
 PRIORITY_STEP: Final = 4
 """The step between route priorities. A route also uses three priorities above its own, and one below."""
@@ -71,16 +70,16 @@ class OptionTranslator:
         self._routers = routers
         self._middlewares = middlewares
         # The requests of a route that is moving may go to another service, which must not decide on logins.
-        owners = Counter(route_name(route) for service in table.services for route in real_routes(service))
+        owners = Counter(route_name(route) for service in table.services for route in service.routes)
         self._routes_to = {
             (service.service_name, route.target_port): route
             for service in table.services
-            for route in reversed(real_routes(service))
+            for route in reversed(service.routes)
             if owners[route_name(route)] == 1
         }
         self._user_headers: defaultdict[str, set[str]] = defaultdict(set)
         self._beside_guards: set[str] = set()
-        for routes in map(real_routes, table.services):
+        for routes in (service.routes for service in table.services):
             guards = sum(map(is_guarded, routes))
             self._beside_guards |= {route_name(route) for route in routes if guards > is_guarded(route)}
             # A task cannot tell through which of its routes a request has come.

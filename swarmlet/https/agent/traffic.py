@@ -14,7 +14,6 @@ from swarmlet.agent.extensions import Totals
 from swarmlet.https.agent.options import traefik_name
 from swarmlet.https.router.traffic import RESPONSE_SECONDS
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.routes.older_nodes import real_routes
 from swarmlet.rules.routes.spec import route_name
 from swarmlet.util.histogram import Histogram
 
@@ -82,7 +81,7 @@ def route_traffic(metrics: str, table: EndpointTable) -> dict[RouteKey, RouteTra
     keys = {
         traefik_name(route): RouteKey(service.service_id, service.service_name, route_name(route))
         for service in table.services
-        for route in real_routes(service)
+        for route in service.routes
     }
     traffic_by_name = {name: RouteTraffic() for name in keys}
     cumulative: defaultdict[str, Counter[float]] = defaultdict(Counter)

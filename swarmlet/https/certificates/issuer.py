@@ -22,7 +22,6 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError
-from swarmlet.api.features import CAUSES_LEVEL
 from swarmlet.ca.identity import new_key_and_csr
 from swarmlet.ca.root import RootCA, root_digest
 from swarmlet.https.certificates import backoff
@@ -277,7 +276,7 @@ class _Issuer:
 
         def store_problem(changed: pb.Certificate) -> None:
             changed.unreachable = problem
-            changed.lacks_dns = check.lacks_dns and self._store.view.feature_level >= CAUSES_LEVEL
+            changed.lacks_dns = check.lacks_dns
 
         await self._edit(certificate, store_problem)
         if is_promising and backoff.may_order(certificate.failure, settings, check, now):

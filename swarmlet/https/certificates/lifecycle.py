@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
 
 from swarmlet.api import pb
-from swarmlet.api.features import ROUTES_LEVEL
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.routes.spec import wildcard_of
 from swarmlet.store.certificates import certificate_for, coverage_of, forget_attempt
@@ -64,7 +63,7 @@ class CertificateLifecycle:
             case pb.Certificate():
                 is_relevant = change.differs(lambda c: (coverage_of(c), bool(c.challenge_records)))
             case pb.Cluster():
-                is_relevant = change.differs(lambda c: (c.spec.acme.directory_url, c.feature_level))
+                is_relevant = change.differs(lambda c: c.spec.acme.directory_url)
             case _:
                 is_relevant = False
         return ["all"] if is_relevant else []
@@ -74,8 +73,7 @@ class CertificateLifecycle:
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         plan = ReconcilePlan()
-        if view.feature_level >= ROUTES_LEVEL:
-            plan.gradual = self._edits(view, now, plan)
+        plan.gradual = self._edits(view, now, plan)
         return plan
 
     def _edits(self, view: Tables, now: datetime, plan: ReconcilePlan) -> Iterator[Edit | None]:

@@ -7,7 +7,6 @@ from datetime import UTC
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import ROUTES_LEVEL, require_feature
 from swarmlet.control.base import ControlBase
 from swarmlet.https.certificates.key_pairs import check_signable, parse_certificate
 from swarmlet.rules.routes.spec import wildcard_of
@@ -31,7 +30,6 @@ class RouteCertificates(ControlBase):
 
         Raises InvalidArgument, or FailedPrecondition.
         """
-        require_feature("a certificate for routes", ROUTES_LEVEL, self.store.view.feature_level)
         issued, warnings = None, list[str]()
         if request.sign_name:
             check_signable(request.sign_name)

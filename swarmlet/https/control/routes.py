@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.features import PORT_CHECKS_LEVEL, ROUTE_OPTIONS_LEVEL
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.nodes.constraints import node_matches
@@ -22,7 +21,6 @@ class Routes(ControlBase):
     async def list_routes(self, request: pb.ListRoutesRequest) -> pb.ListRoutesResponse:
         view = self.store.view
         response = _router_status(view)
-        response.warnings.extend(_unchecked_nodes(view))
         response.warnings.extend(_moving_routes(view))
         async for route, service in cooperatively(all_routes(view)):
             response.routes.append(route_status(view, route, service))
@@ -83,23 +81,6 @@ def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serv
     return f"{name}: {describe_closed(task.status.closed_ports)}"
 
 
-def _unchecked_nodes(view: Tables) -> list[str]:
-    """Returns warnings about nodes that are too old to check that their routed tasks listen."""
-    names = sorted(
-        view.hostname(node.id)
-        for node in view.nodes
-        if node.description.feature_level < PORT_CHECKS_LEVEL
-        and any(
-            task.endpoint.spec.routes and taskstate.is_running(task)
-            for task in view.tasks.find("node", node.id)
-        )
-    )
-    return [
-        f"{name} does not check that tasks listen on the ports of their routes: upgrade Swarmlet there"
-        for name in names[:_WARNINGS_MAX]
-    ]
-
-
 def _moving_routes(view: Tables) -> list[str]:
     """Warns of routes that two services have, as they do during a deployment or after an interrupted one."""
     warnings = []
@@ -135,14 +116,6 @@ def _router_status(view: Tables) -> pb.ListRoutesResponse:
         status.warnings.append(
             "no node can run the router: it needs one with containers and overlay networks"
             + (f" that satisfies {', '.join(constraints)}" if constraints else "")
-        )
-    if any(route.HasField("options") or route.host.startswith("*.") for route, _ in all_routes(view)):
-        older = sorted(
-            view.hostname(node.id) for node in nodes if node.description.feature_level < ROUTE_OPTIONS_LEVEL
-        )
-        status.warnings.extend(
-            f"{name} responds 503 for routes with options, and serves no wildcards: upgrade Swarmlet there"
-            for name in older[:_WARNINGS_MAX]
         )
     if router is not None and router.update_status.state == pb.UPDATE_STATE_PAUSED:
         status.warnings.append(_paused_router(view, router))

@@ -12,7 +12,6 @@ from hashlib import sha256
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.https.routes.passwords import read_passwords
 from swarmlet.rules.routes.certificates import served_content
 from swarmlet.rules.routes.router import is_router
@@ -37,8 +36,6 @@ class RouterSecrets:
                 return change.differs(coverage_of)
             case pb.Secret():
                 return True
-            case pb.Node():
-                return change.differs(_knows_options)
             case pb.Cluster():
                 return change.differs(lambda cluster: cluster.acme_account.thumbprint)
         return changes_routes(change)
@@ -67,13 +64,12 @@ class RouterSecrets:
             }
         return self._certificates
 
-    def passwords_for(self, node_id: str) -> Mapping[str, str]:
-        """Returns the password hashes for the node's router, as in RoutePasswords.
+    @property
+    def passwords(self) -> Mapping[str, str]:
+        """Returns the password hashes for the routers, as in RoutePasswords.
 
         Routers refuse the requests of a route whose secret is left out.
         """
-        if not _knows_options(self._store.view.nodes.get(node_id) or pb.Node()):
-            return {}
         if self._passwords is None:
             view, self._passwords = self._store.view, {}
             names = view.services.index_keys("password_secret")
@@ -96,7 +92,6 @@ class RouterAssignments:
         self._secrets = secrets
         self.tasks: set[str] = set()
         """The node's router tasks that have not ended."""
-        self._node_id = ""
         self._fingerprints: set[str] = set()
         self._thumbprint = ""
         self._passwords: Mapping[str, str] = {}
@@ -105,13 +100,12 @@ class RouterAssignments:
         """Records the task if it is a router that has not ended."""
         if is_router(task) and not taskstate.is_terminal(task.status.state):
             self.tasks.add(task.id)
-            self._node_id = task.node_id
 
     def send(self, assignments: pb.Assignments) -> None:
         """Adds the certificates, passwords and ACME thumbprint that changed since the last call."""
         certificates = self._secrets.certificates if self.tasks else {}
         thumbprint = self._secrets.thumbprint if self.tasks else ""
-        passwords = self._secrets.passwords_for(self._node_id) if self.tasks else {}
+        passwords = self._secrets.passwords if self.tasks else {}
         sent = assignments.router
         if passwords != self._passwords:
             sent.passwords.CopyFrom(pb.RoutePasswords(files=passwords))
@@ -129,8 +123,3 @@ class RouterAssignments:
 def _key_of(issued: pb.IssuedCertificate) -> str:
     """Returns the digest by which agents identify the certificate."""
     return sha256("".join(served_content(issued)).encode()).hexdigest()
-
-
-def _knows_options(node: pb.Node) -> bool:
-    """Whether the node's version supports route options."""
-    return node.description.feature_level >= ROUTE_OPTIONS_LEVEL

@@ -9,8 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.https.routes.options import REDIRECT
 from swarmlet.https.routes.passwords import read_passwords
-from swarmlet.rules.routes.older_nodes import is_guarded
-from swarmlet.rules.routes.spec import password_secrets, route_name, wildcard_of
+from swarmlet.rules.routes.spec import is_guarded, password_secrets, route_name, wildcard_of
 from swarmlet.store.routes import all_routes, login_problem, route_for
 from swarmlet.store.tables import Tables
 from swarmlet.util.plurals import plural

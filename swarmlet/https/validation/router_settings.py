@@ -5,12 +5,11 @@ from __future__ import annotations
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL, require_feature
+from swarmlet.api.errors import InvalidArgument
 from swarmlet.https.routes.options import canonical_ranges
 from swarmlet.registry.reference import have_same_registry, is_image_reference
 from swarmlet.rules.nodes.constraints import parse_constraints
-from swarmlet.rules.routes.router import DEFAULT_IMAGE, why_no_routes
+from swarmlet.rules.routes.router import DEFAULT_IMAGE
 from swarmlet.store.tables import Tables
 
 
@@ -35,15 +34,7 @@ def apply_router_config(
 ) -> None:
     """Checks the router's new settings, and stores the login for its image. Raises SwarmletError."""
     old, new = (view.cluster() or pb.Cluster()).spec.router, changed.spec.router
-    if new.keep_paths and not old.keep_paths:
-        # Routers on older nodes would pass /api/../admin on to the tasks of /api.
-        for node in view.nodes:
-            if not why_no_routes(node) and node.description.feature_level < ROUTE_TRAFFIC_LEVEL:
-                raise FailedPrecondition(
-                    f"--router-keep-paths needs a newer Swarmlet on {view.hostname(node.id)}: upgrade it"
-                )
     if login := request.router_pull_auth:
-        require_feature("a login for the router's image", ROUTE_TRAFFIC_LEVEL, view.feature_level)
         changed.router_pull_auth = login
     elif not have_same_registry(old.image or DEFAULT_IMAGE, new.image or DEFAULT_IMAGE):
         changed.router_pull_auth = b""

@@ -7,12 +7,6 @@ from collections.abc import Collection
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import (
-    DNS_CHALLENGE_LEVEL,
-    ROUTE_TRAFFIC_LEVEL,
-    require_feature,
-)
-from swarmlet.api.field_marks import require_features
 from swarmlet.api.modes import is_job
 from swarmlet.https.routes.parsing import canonical_route
 from swarmlet.https.validation.route_options import check_options
@@ -65,11 +59,6 @@ def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = (
                 "give this service a route instead, or publish another port"
             )
         return
-    require_features(spec.endpoint_spec, view.feature_level)
-    if any(route.host.startswith("*.") for route in spec.endpoint_spec.routes):
-        require_feature("a route for a wildcard", DNS_CHALLENGE_LEVEL, view.feature_level)
-    if moving:
-        require_feature("a route that moves", ROUTE_TRAFFIC_LEVEL, view.feature_level)
     if conflict := route_conflict(view, spec, moving):
         raise InvalidArgument(conflict)
     check_options(view, spec)

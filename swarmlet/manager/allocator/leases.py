@@ -13,7 +13,6 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
-from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
 from swarmlet.manager.allocator import AllocationError, addresses
 from swarmlet.manager.allocator.pools import pool_of
 from swarmlet.manager.reconcile import Edit, edit
@@ -73,7 +72,7 @@ def _without_released(node: pb.Node) -> pb.Node:
     """Returns a copy of the node without the leases and recalled addresses that it has released."""
     description, changed = node.description, deepcopy(node)
     requested_ids = {request.id for request in description.lease_requests}
-    # A node that has lost its records, or runs an older version again, wants none of those in use.
+    # A node that has lost its records wants none of those in use.
     used = {
         (guest.network_id, a) for guest in description.guests for a in (guest.address, guest.address6) if a
     }
@@ -166,11 +165,6 @@ def _obstacle(view: Tables, request: pb.AddressLease) -> _Obstacle | None:
     network = view.networks.get(request.network_id)
     if network is None or not networks.takes_standalone_containers(network):
         return _Obstacle(f"network {request.network_id} not found")
-    if view.feature_level < NETWORK_OPTIONS_LEVEL:
-        return _Obstacle(
-            f"containers on network {network.spec.name} get only the addresses of their node's share until "
-            'all managers are upgraded; "swarmlet node ls" shows their versions'
-        )
     if not request.address:
         return None
     obstacle = next(_obstacles(view, network, request.address), None)
@@ -201,12 +195,10 @@ def _obstacles(view: Tables, network: pb.Network, address: str) -> Iterator[_Obs
 
 
 def _held_by(node: pb.Node) -> _Obstacle:
-    """Returns the obstacle for an address that the node holds. It is final if the node is down or too old."""
+    """Returns the obstacle for an address that the node holds. It is final if the node is down."""
     held = f"is set aside for the containers of node {node.description.hostname}"
     if node.status.state == pb.NODE_STATE_DOWN:
         return _Obstacle(f"{held}, which is down: choose another address, or start or remove that node")
-    if node.description.feature_level < NETWORK_OPTIONS_LEVEL:
-        return _Obstacle(f"{held}, which has an older version: choose another address, or upgrade that node")
     return _Obstacle(f"{held}, which has not released it: choose another address", node.id)
 
 

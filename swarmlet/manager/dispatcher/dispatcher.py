@@ -27,7 +27,6 @@ import structlog
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletError, Unavailable
-from swarmlet.api.features import MEASURED_MEMORY_LEVEL
 from swarmlet.api.pb import TaskState
 from swarmlet.ca import rotation
 from swarmlet.manager.dispatcher import transport_switch, validation
@@ -496,8 +495,6 @@ class Dispatcher:
         if self.store.view.nodes.get(node_id) is None:
             raise unknown_node(node_id)
         session = Session(node_id, self, self.sessions, sink, hello=hello, period_seconds=period_seconds)
-        if hello.description.feature_level < MEASURED_MEMORY_LEVEL:
-            self.usage.memory.forget(node_id)
         self.sessions.add(session)
         self.draining.connected(node_id)
         session.begin()

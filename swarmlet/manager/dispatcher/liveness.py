@@ -23,7 +23,6 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.api.features import CAUSES_LEVEL, SIGNING_TIME_LEVEL
 from swarmlet.manager.heartbeats import MISSED_PERIODS
 from swarmlet.rules.data.inventories import with_known_volumes
 from swarmlet.rules.nodes.departure import (
@@ -432,9 +431,9 @@ def _as_ready(
             changed.status.reports_due_at.FromDatetime(now + REPORT_DELAY)
     elif node.status.HasField("reports_due_at"):
         changed.status.reports_due_at.CopyFrom(node.status.reports_due_at)
-    if hello.checks_tasks and node.status.state == pb.NODE_STATE_DOWN:
+    if node.status.state == pb.NODE_STATE_DOWN:
         changed.status.returned_at.FromDatetime(now)
-    elif hello.checks_tasks and node.status.HasField("returned_at"):
+    elif node.status.HasField("returned_at"):
         changed.status.returned_at.CopyFrom(node.status.returned_at)
     # Store the caller only if its address alone does not identify it, so that most restarts need no write.
     if caller.boot_id and caller.boot_id == node.status.caller.boot_id:
@@ -459,7 +458,7 @@ def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
     is_down = (
         node.status.state == pb.NODE_STATE_DOWN and down_cause(node) != pb.DOWN_CAUSE_CERTIFICATE_EXPIRED
     )
-    signs_its_own = node.HasField("manager_status") and node.description.feature_level >= SIGNING_TIME_LEVEL
+    signs_its_own = node.HasField("manager_status")
     return is_down and not signs_its_own and has_expired(node, now) and grace_left(node) == timedelta(0)
 
 
@@ -490,8 +489,7 @@ def _set_down(
             changed.status.down_since.FromDatetime(now)
         changed.status.state = pb.NODE_STATE_DOWN
         changed.status.message = reason
-        if transaction.view.feature_level >= CAUSES_LEVEL:
-            changed.status.down_cause = cause
+        changed.status.down_cause = cause
         changed.status.ClearField("silent_since")
         if silent_since is not None:
             changed.status.silent_since.FromDatetime(silent_since)

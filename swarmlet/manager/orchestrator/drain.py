@@ -5,7 +5,7 @@ a paused node. Then `slot` gives it a successor, and `replacement` hands over as
 must stop first needs a second permission: successors that wait for one image all become prepared at once.
 
 Dependents leave before their dependencies, and global tasks last, like Nomad's system jobs. Everything is
-read from the tasks, so a new leader continues the drain. An older leader moves all tasks at once.
+read from the tasks, so a new leader continues the drain.
 """
 
 from __future__ import annotations

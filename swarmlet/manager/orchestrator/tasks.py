@@ -13,7 +13,6 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
-from swarmlet.api.features import CLOCK_STEPS_LEVEL
 from swarmlet.api.taskcause import has_cause, set_cause
 from swarmlet.api.taskstate import MISPLACED, awaits_ports, is_desired_up, is_running, is_terminal
 from swarmlet.manager.allocator import AllocationError
@@ -194,9 +193,7 @@ def new_task(
 
 
 def next_sequence(view: Tables, task: pb.Task) -> int:
-    """Returns a new task's sequence number in its slot; 0 while an older manager could become leader."""
-    if view.feature_level < CLOCK_STEPS_LEVEL:
-        return 0
+    """Returns a new task's sequence number in its slot."""
     return max((other.sequence for other in view.with_archived(slot_key(task))), default=0) + 1
 
 
@@ -226,18 +223,14 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
             changed.status.state = pb.TASK_STATE_SHUTDOWN
             changed.status.message = NOT_ASSIGNED_MESSAGE
             changed.status.ClearField("err")
-            set_cause(
-                changed.status, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_NEVER_ASSIGNED), tx.view.feature_level
-            )
+            set_cause(changed.status, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_NEVER_ASSIGNED))
             changed.status.timestamp.FromDatetime(now)
         elif not is_terminal(task.status.state):
             service = tx.get(pb.Service, task.service_id)
             take_stop_settings(changed, service)
             if _is_misplaced(task, service, lambda node_id: tx.get(pb.Node, node_id)):
                 changed.status.err = MISPLACED
-                set_cause(
-                    changed.status, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_MISPLACED), tx.view.feature_level
-                )
+                set_cause(changed.status, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_MISPLACED))
 
 
 @edit

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.features import STOP_SETTINGS_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.manager.preview.change import ProposedChange
@@ -38,10 +37,8 @@ def _ended_backup(before: pb.ServiceSpec, after: pb.ServiceSpec | None) -> Itera
 def _late_stop_settings(view: Tables, current: pb.Service, spec: pb.ServiceSpec) -> Iterator[pb.Loss]:
     """Yields warnings about changed stop settings that do not apply to the tasks that run now."""
     old, new = (version.task_template.container_spec for version in (current.spec, spec))
-    if node_ids := {task.node_id for task in view.tasks.find("service", current.id) if is_occupying(task)}:
-        nodes = (node.description for node in filter(None, map(view.nodes.get, node_ids)))
-        older = (node.hostname for node in nodes if node.feature_level < STOP_SETTINGS_LEVEL)
-        for text in stop_warnings(old, new, older):
+    if any(map(is_occupying, view.tasks.find("service", current.id))):
+        for text in stop_warnings(old, new):
             yield pb.Loss(kind=pb.LOSS_KIND_RISK, service=spec.name, text=f"service {spec.name}: {text}")
 
 

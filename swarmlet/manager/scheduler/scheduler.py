@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
-from swarmlet.api.taskcause import set_cause, storable
+from swarmlet.api.taskcause import set_cause
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.measured_memory import MeasuredMemory
@@ -565,7 +565,6 @@ def _set_pending_reason(
     context: _Pass, task: pb.Task, explanation: tuple[str, str], cause: pb.TaskCause | None = None
 ) -> Iterator[Edit]:
     """Yields an edit that stores why the task is pending, unless the task's status says so already."""
-    cause = storable(cause, context.view.feature_level)
     if not _is_explained(task, explanation, cause):
         yield _explain(task, explanation, cause, context.now)
 
@@ -651,5 +650,5 @@ def _explain(
         return
     with tx.edit(task) as changed:
         changed.status.err, changed.status.pending_reason = explanation
-        set_cause(changed.status, cause, tx.view.feature_level)
+        set_cause(changed.status, cause)
         changed.status.timestamp.FromDatetime(now)

@@ -10,7 +10,6 @@ from datetime import timedelta
 from functools import cached_property
 
 from swarmlet.api import pb
-from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
 from swarmlet.rules.data.project_files import folder_names
@@ -156,7 +155,7 @@ class Bindings:
     def _shared_paths(self, task: pb.Task) -> list[str]:
         """Returns the paths on a shared file system that a replica with pinned volumes writes to."""
         placement = placement_of(self._view, task)
-        if not (task.slot and placement.pin_volumes) or self._view.feature_level < PATH_CLAIMS_LEVEL:
+        if not (task.slot and placement.pin_volumes):
             return []
         paths = written_paths(task)
         return [path for path in paths if locate_path(self._view, task, path, placement).is_shared]

@@ -14,7 +14,6 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
 from swarmlet.manager.orchestrator.slot import force_replace
 from swarmlet.manager.orchestrator.tasks import stop
@@ -75,7 +74,7 @@ class VolumeClaims:
                 return [("node", value.id), *value.description.volumes.names]
             case pb.Node() if isinstance(change.old, pb.Node):
                 return changed_volumes(change.old.description.volumes, value.description.volumes)
-            case pb.Cluster() if change.differs(lambda c: (c.feature_level, c.spec.orchestration)):
+            case pb.Cluster() if change.differs(lambda c: c.spec.orchestration):
                 return [("cluster", value.id)]
             case _:
                 return []
@@ -85,8 +84,6 @@ class VolumeClaims:
         return [*view.volume_claims.index_keys("name"), *view.tasks.index_keys("local_volume"), *pinned]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
-        if view.feature_level < VOLUME_CLAIMS_LEVEL:
-            return ReconcilePlan()
         match key:
             case str(name):
                 claims = view.volume_claims.find("name", name)

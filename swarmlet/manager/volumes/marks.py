@@ -45,9 +45,9 @@ async def reconcile_marks(store: Store, agents: AgentCaller) -> None:
 
 
 def _is_relevant(change: ObjectChange) -> bool:
-    """Whether the change affects a claim that is not moving, or a node's state, volumes or version."""
+    """Whether the change affects a claim that is not moving, or a node's state or volumes."""
     if isinstance(change.current, pb.Node):
-        return change.differs(lambda n: (n.status.state, n.description.volumes, n.description.feature_level))
+        return change.differs(lambda n: (n.status.state, n.description.volumes))
     return isinstance(change.current, pb.VolumeClaim) and not is_moving(change.current)
 
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from itertools import count
 
 from swarmlet.api import pb
-from swarmlet.api.features import COMPOSE_IMPORT_LEVEL
 from swarmlet.client.errors import CliError
 from swarmlet.migration.compose.discovery import Item
 from swarmlet.rules.data.volumes import SHARED, VolumeKey, is_moving, is_path, reported_folder
@@ -150,7 +149,7 @@ def _has_data(copy: pb.Volume, node: pb.Node) -> bool:
 
 
 def _check_node(item: Item, node: pb.Node, chosen: pb.Node | None, places: VolumeNodes) -> None:
-    """Raises CliError unless the node matches --node, can run the item's services, and supports imports."""
+    """Raises CliError unless the node matches --node, and can run the item's services."""
     hostname = node.description.hostname
     if chosen is not None and chosen.id != node.id:
         raise CliError(
@@ -161,8 +160,6 @@ def _check_node(item: Item, node: pb.Node, chosen: pb.Node | None, places: Volum
         raise CliError(f"{item} belongs on {hostname}, which is not in the swarm")
     if reason := places.refusal(node, item.specs):
         raise CliError(f"{item} belongs on {hostname}, but {reason}")
-    if node.description.feature_level < COMPOSE_IMPORT_LEVEL:
-        raise CliError(f'node {hostname} needs this version of Swarmlet: run "swarmlet node upgrade"')
 
 
 def _specs(group: Sequence[Item]) -> list[pb.ServiceSpec]:

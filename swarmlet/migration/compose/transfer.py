@@ -35,7 +35,7 @@ def find_old_node(client: Client, server: OldServer, nodes: Sequence[pb.Node]) -
             try:
                 list(_export(client, marker, node))
             except DaemonError as error:
-                if not _is_missing(error):
+                if not isinstance(error, NotFound):
                     raise
             else:
                 return node.id
@@ -77,7 +77,7 @@ def discard(client: Client, name: str, node_id: str) -> None:
     try:
         list(client.stream(client.control.RemoveVolume, lambda: request))
     except DaemonError as error:
-        if not _is_missing(error):
+        if not isinstance(error, NotFound):
             raise
 
 
@@ -109,11 +109,6 @@ def claim(client: Client, placed: Placed) -> None:
     )
     for claim_request in (request, *bound):
         attention.warn(client.write(client.control.ClaimVolume, claim_request).warnings)
-
-
-def _is_missing(error: DaemonError) -> bool:
-    """Whether the node lacks the volume. The text is for leaders up to 0.5, which have no status for that."""
-    return isinstance(error, NotFound) or "it has no volume" in str(error)
 
 
 def _export(client: Client, name: str, node: pb.Node) -> Generator[bytes, None, None]:

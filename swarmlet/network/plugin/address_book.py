@@ -213,8 +213,7 @@ class AddressBook:
                     f"address {request.address.partition('/')[0]}" if request.address else "another address"
                 )
                 raise Unavailable(
-                    f"this node needs a manager to get {what} on network {name}, and none answers; managers "
-                    "of an older version cannot give any"
+                    f"this node needs a manager to get {what} on network {name}, and none answers"
                 )
             if response.error:
                 raise FailedPrecondition(response.error)

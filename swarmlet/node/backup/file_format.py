@@ -89,12 +89,7 @@ class Sealed:
 
 
 def encode(
-    header: pb.BackupHeader,
-    state: bytes,
-    passphrase: str | None,
-    *,
-    unlock_key: bytes = b"",
-    is_memory_scarce: bool = False,
+    header: pb.BackupHeader, state: bytes, passphrase: str | None, *, unlock_key: bytes = b""
 ) -> bytes:
     """Returns a backup file's content; unencrypted without a passphrase or an unlock key (32 bytes)."""
     sealed_header = pb.BackupHeader()
@@ -106,12 +101,11 @@ def encode(
         sealed_header.encryption.nonce = os.urandom(_NONCE_BYTES)
         sealed_header.encryption.by_unlock_key = True
     elif passphrase is not None:
-        lanes = SCRYPT_LANES if is_memory_scarce else 1
         sealed_header.encryption.salt = os.urandom(_SALT_BYTES)
         sealed_header.encryption.nonce = os.urandom(_NONCE_BYTES)
-        sealed_header.encryption.scrypt_n = SCRYPT_N // lanes
+        sealed_header.encryption.scrypt_n = SCRYPT_N
         sealed_header.encryption.scrypt_r = SCRYPT_R
-        sealed_header.encryption.scrypt_p = SCRYPT_P * lanes
+        sealed_header.encryption.scrypt_p = SCRYPT_P
     encoded = sealed_header.SerializeToString()
     preamble = MAGIC + _LENGTH.pack(len(encoded)) + encoded
     if sealed_header.HasField("encryption"):

@@ -8,7 +8,6 @@ from datetime import datetime
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.features import DATABASE_BACKUPS_LEVEL
 from swarmlet.node.backup import file_format
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store
@@ -23,13 +22,7 @@ async def current_state(store: Store, raft: RaftNode, now: datetime) -> tuple[pb
 
 
 async def sealed_state(store: Store, raft: RaftNode, now: datetime, passphrase: str) -> bytes:
-    """Returns the store's state as the encrypted file of a scheduled backup.
-
-    While an older manager may have to read the file, it has the format of `system backup`.
-    """
-    if store.view.feature_level < DATABASE_BACKUPS_LEVEL:
-        header, state = await current_state(store, raft, now)
-        return await asyncio.to_thread(file_format.encode, header, state, passphrase, is_memory_scarce=True)
+    """Returns the store's state as the encrypted file of a scheduled backup."""
     return await asyncio.to_thread(
         file_format.encode_parts, *await _current_parts(store, raft, now), passphrase
     )

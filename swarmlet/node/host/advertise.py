@@ -11,8 +11,7 @@ from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AmbiguousAddress, InvalidArgument
-from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
-from swarmlet.api.networks import ATTACHED_RUNTIME, DATA_PATH_IGNORED, VXLAN_PORT
+from swarmlet.api.networks import ATTACHED_RUNTIME, VXLAN_PORT
 from swarmlet.ca.identity import Identity
 from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.node.config import DaemonConfig
@@ -139,16 +138,10 @@ def join_warnings(
     response: pb.IssueCertificateResponse,
 ) -> list[str]:
     """Returns the warnings about the addresses of a node that has joined."""
-    warnings = data_path_warnings(membership, config, response.feature_level)
+    warnings = []
     if not (request.advertise_addr or config.advertise_addr):
         warnings += nat_warnings(membership.advertise_addr, response.peer_address)
     return warnings + exposure_warnings(membership, config, runtime)
-
-
-def data_path_warnings(membership: Membership, config: DaemonConfig, feature_level: int) -> list[str]:
-    """Returns a warning if the node has a data path, which a swarm of that level ignores."""
-    has_data_path = membership.data_path_addr or config.data_path_addr
-    return [DATA_PATH_IGNORED] if has_data_path and feature_level < NETWORK_OPTIONS_LEVEL else []
 
 
 def exposure_warnings(membership: Membership, config: DaemonConfig, runtime: str) -> list[str]:
@@ -168,10 +161,7 @@ def exposure_warnings(membership: Membership, config: DaemonConfig, runtime: str
 
 
 def nat_warnings(advertised: str, seen_from: str) -> list[str]:
-    """Returns a warning if the manager has seen a join come from an IPv4 address that this host lacks.
-
-    `seen_from` is empty if the manager is too old to report it.
-    """
+    """Returns a warning if the manager has seen a join come from an IPv4 address that this host lacks."""
     host, _ = split_address(advertised)
     seen_from = seen_from.removeprefix("::ffff:")
     if not seen_from or ":" in seen_from or seen_from in (host, *(ip for _, ip in _ipv4_addresses())):

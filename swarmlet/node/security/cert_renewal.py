@@ -242,8 +242,7 @@ class CertificateRenewer:
     async def _renew_by_proof(self, address: str, token: str = "") -> Sequence[str]:
         """Renews at a manager's join port, with a proof of the old key. Returns the managers' addresses."""
         identity, response = await bootstrap.renew(address, self.identity, token)
-        # Only a leader of release 0.7 sends a lock here, with the certificate of a promoted worker.
-        await self._adopt_renewed(identity, response.manager_lock)
+        await self._adopt_renewed(identity)
         return response.manager_addresses
 
     async def _renew_by(self, send: Callable[[bytes], Awaitable[pb.RenewCertificateResponse]]) -> None:

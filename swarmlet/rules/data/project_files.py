@@ -14,7 +14,6 @@ from pathlib import PurePosixPath
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.features import DATA_FOLDERS_LEVEL
 
 ARCHIVE_ROOT: Final = PurePosixPath("mount")
 """The archive's first entry: the file or folder that is mounted."""
@@ -101,17 +100,14 @@ def is_folder(mount: pb.Mount) -> bool:
 def data_volumes(service_labels: Mapping[str, str]) -> set[str]:
     """Returns the names of the volumes that a service's labels list as project folders with data.
 
-    Releases before feature level 7 did not set that label.
+    Releases up to 0.5 did not set that label.
     """
     return set(service_labels.get(DATA_VOLUMES_LABEL, "").split(",")) - {""}
 
 
 def is_known_as_empty(node: pb.Node, volume: str) -> bool:
     """Whether the node has nothing in the volume, and would have reported a write at once."""
-    is_current = (
-        node.status.state == pb.NODE_STATE_READY and node.description.feature_level >= DATA_FOLDERS_LEVEL
-    )
-    return is_current and volume in node.description.volumes.empty
+    return node.status.state == pb.NODE_STATE_READY and volume in node.description.volumes.empty
 
 
 def saved_files(container: pb.ContainerSpec) -> dict[str, str]:

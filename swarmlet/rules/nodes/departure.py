@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.util.quantities import format_duration
 
 REPORT_DELAY = timedelta(seconds=3)
-"""How long an older agent whose node was Down is given to report which of its tasks have ended meanwhile."""
+"""How long an agent whose node was Down is given to report which of its tasks have ended meanwhile."""
 RESTART_GRACE_TIMEOUT_SECONDS = 3600
 EVACUATE_SECONDS = 90.0
 """How long a host's shutdown waits for its tasks to leave. The daemon's unit needs a longer stop timeout."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Final
 
 from swarmlet.api import networks, pb
-from swarmlet.api.features import ROUTES_LEVEL
 
 ROUTER_NAME: Final = "swarmlet-router"
 DEFAULT_IMAGE: Final = "traefik:v3.7"
@@ -32,4 +31,4 @@ def why_no_routes(node: pb.Node) -> str:
     """Why the node can run neither the router nor tasks with routes; empty if it can."""
     if not networks.is_attached(node):
         return node.description.engine.without_overlays or "its tasks are not containers"
-    return "its version of Swarmlet is too old" if node.description.feature_level < ROUTES_LEVEL else ""
+    return ""

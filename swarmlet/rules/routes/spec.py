@@ -22,6 +22,12 @@ def route_text(route: pb.Route) -> str:
     return route_name(route) if route.options.redirect_to else f"{route_name(route)}:{route.target_port}"
 
 
+def is_guarded(route: pb.Route) -> bool:
+    """Whether the route has access rules that refuse some clients."""
+    options = route.options
+    return bool(options.basic_auth or options.allow or options.HasField("forward_auth"))
+
+
 def password_secrets(spec: pb.ServiceSpec) -> list[str]:
     """Returns the names of the secrets that have the passwords of the service's routes."""
     return sorted({route.options.basic_auth for route in spec.endpoint_spec.routes} - {""})

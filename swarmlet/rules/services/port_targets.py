@@ -1,7 +1,7 @@
 """The target ports of a task, and when a change of published ports requires a new task. Pure.
 
 Three parties must come to the same result: the managers, which replace tasks and send the endpoint table; the
-nodes, which may get that table from an older manager; and the command line, which waits for both.
+nodes, which apply it; and the command line, which waits for both.
 """
 
 from __future__ import annotations
@@ -14,8 +14,6 @@ from swarmlet.rules.routes.spec import target_ports
 ALL_IPV6 = "::"
 IN_USE_ON_HOST = "in use on the host by"
 """Part of the error for a port that a program on the host has bound. Commands match on this text."""
-_NOWHERE = "192.0.0.8"
-"""The IPv4 dummy address (RFC 7600), which no host has."""
 
 
 def mesh_ports(ports: Iterable[pb.PortConfig]) -> list[pb.PortConfig]:
@@ -37,29 +35,6 @@ def ipv6_address(host_ip: str, *, publish_ipv6: bool) -> str:
     if ":" in host_ip:
         return host_ip
     return ALL_IPV6 if publish_ipv6 and not host_ip else ""
-
-
-def hide_ipv6_addresses(service: pb.ServiceEndpoints) -> None:
-    """Copies the ports with an IPv6 address to `ipv6_ports`, and gives the originals a dummy address.
-
-    Older nodes fail on an IPv6 address, and must not publish the port.
-    """
-    for port in filter(is_ipv6_only, service.ports):
-        service.ipv6_ports.append(port)
-        port.host_ip = _NOWHERE
-
-
-def with_ipv6_addresses(service: pb.ServiceEndpoints) -> pb.ServiceEndpoints:
-    """Returns the service's endpoints with the addresses restored that `hide_ipv6_addresses` replaced."""
-    if not service.ipv6_ports:
-        return service
-    addresses = {(port.protocol, port.published_port): port.host_ip for port in service.ipv6_ports}
-    restored = pb.ServiceEndpoints()
-    restored.CopyFrom(service)
-    restored.ClearField("ipv6_ports")
-    for port in restored.ports:
-        port.host_ip = addresses.get((port.protocol, port.published_port), port.host_ip)
-    return restored
 
 
 def targets_in_task(task_ports: Iterable[pb.PortConfig]) -> Callable[[pb.PortConfig], int | None]:

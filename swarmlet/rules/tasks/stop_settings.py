@@ -7,7 +7,7 @@ that was chosen for the same image and command.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
@@ -56,23 +56,14 @@ def take_stop_settings(task: pb.Task, service: pb.Service | None) -> None:
         task.stop_signal = newer.stop_signal
 
 
-def stop_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec, older: Iterable[str]) -> Iterator[str]:
-    """Says which of the changed settings do not reach the running tasks.
-
-    `older` are the hostnames of nodes whose older release stops a task only with its original settings.
-    """
+def stop_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec) -> Iterator[str]:
+    """Says which of the changed settings do not reach the running tasks."""
     period, signal = format_duration(_period_ns(before)), before.stop_signal or "their image's signal"
     has_new_signal = before.stop_signal != after.stop_signal
     if _period_ns(after) < _period_ns(before):
         yield f"the shorter stop grace period is for the new tasks: those that run now still get {period}"
     if has_new_signal and not _signal_counts(before, after):
         yield f"the new stop signal is for the new tasks: those that run now still get {signal}"
-    counts = _period_ns(after) > _period_ns(before) or (has_new_signal and _signal_counts(before, after))
-    if counts and (hostnames := ", ".join(sorted(set(older)))):
-        yield (
-            f"Swarmlet on {hostnames} is too old to give new stop settings to running tasks: "
-            f"they still get {signal} and a grace period of {period}"
-        )
 
 
 def _period_ns(container: pb.ContainerSpec) -> int:

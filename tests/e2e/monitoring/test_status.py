@@ -7,7 +7,6 @@ import json
 import pytest
 
 from tests.e2e.labs import SLEEPER, running_lab
-from tests.released import sources
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -41,11 +40,3 @@ def test_status_lists_each_cause_once_and_never_reports_health_when_uncertain() 
 
         assert (found["Current"], found["Problems"][0]["Kind"]) == (False, "majority")
         assert "no leader has confirmed it" in lab.swarmlet("status", fails=True)
-
-
-def test_a_daemon_of_release_0_5_is_reported_as_too_old(daemons, tmp_path) -> None:
-    sources.extract("260df056", tmp_path / "old", "swarmlet")
-    commands = daemons.ready("manager1", build=tmp_path / "old")
-    commands.swarmlet("swarm", "init")
-
-    assert '"swarmlet dashboard" shows them' in commands.swarmlet("status", fails=True)

@@ -28,7 +28,7 @@ from swarmlet.network.attachments import Endpoint
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.dns_fallback import DnsFallback
 from tests.network.namespace_hosts import Host, can_make_namespaces, segment
-from tests.released import RELEASES, sources
+from tests.released import sources
 
 pytestmark = [
     pytest.mark.root,
@@ -75,7 +75,7 @@ def resolve(name: str) -> list[str] | None:
 @contextmanager
 def started(notes: tuple[Path, Path], **environment: str) -> Iterator[subprocess.Popen[bytes]]:
     """A DNS fallback as released daemons start it. Closing its input is the end of its daemon."""
-    command = [sys.executable, "-P", "-m", "swarmlet.node.deputy", *map(str, notes)]
+    command = [sys.executable, "-P", "-m", "swarmlet.node.dns_fallback", *map(str, notes)]
     with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, env=os.environ | environment) as process:
         try:
             yield process
@@ -182,12 +182,11 @@ def test_names_are_answered_on_a_full_disk(notes: tuple[Path, Path], container: 
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-@pytest.mark.parametrize("release", [release.name for release in RELEASES])
 def test_the_standby_fallback_of_the_old_release_answers_after_an_in_place_upgrade(
-    release: str, notes: tuple[Path, Path], container: Host, tmp_path: Path
+    notes: tuple[Path, Path], container: Host, tmp_path: Path
 ) -> None:
     installed = tmp_path / "installed"
-    sources.extract(release, installed, "swarmlet")
+    sources.extract(sources.LAST_RELEASE, installed, "swarmlet")
     with started(notes, PYTHONPATH=str(installed)) as fallback:
         # It waits by reading its input to the end.
         os.write(fallback.stdin.fileno(), b".")

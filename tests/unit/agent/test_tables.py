@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from ipaddress import IPv4Address
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,9 +12,7 @@ import pytest
 from swarmlet.agent.task_store import TableFile
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.services.port_targets import hide_ipv6_addresses
 from tests.simulated import NoProxy, SimulatedRuntime
 from tests.unit.agent.fakes import TIMEOUT_SECONDS, FakeManager, an_agent
 
@@ -22,6 +20,7 @@ TABLE = EndpointTable(
     [pb.ServiceEndpoints(service_id="s", service_name="web")],
     {"n": pb.Network(id="n")},
     {"one": pb.NodeAddress(node_id="one", address="192.0.2.1")},
+    nodes_without_overlays={},
 )
 
 
@@ -79,13 +78,13 @@ async def test_the_saved_table_is_applied_only_if_no_manager_is_reachable(
         manager.error = None
         manager.assign(complete=True)
         await manager.until(lambda: manager.applied == [1])
-    assert network.tables == [TABLE, EndpointTable([], {}, {})]
+    assert network.tables == [TABLE, EndpointTable([], {}, {}, nodes_without_overlays={})]
 
     manager, network = FakeManager(), _Listening()
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, network, tables=tables):
         manager.assign(complete=True, services=TABLE.services)
         await manager.until(lambda: manager.applied == [1])
-    assert network.tables == [EndpointTable(TABLE.services, {}, {})]
+    assert network.tables == [EndpointTable(TABLE.services, {}, {}, nodes_without_overlays={})]
 
 
 class _SlowMemory:
@@ -133,7 +132,7 @@ async def test_stopping_the_agent_waits_until_the_table_is_saved(tmp_path: Path)
         await stopping
 
     assert not done
-    assert tables.saved == [EndpointTable(TABLE.services, {}, {})]
+    assert tables.saved == [EndpointTable(TABLE.services, {}, {}, nodes_without_overlays={})]
 
 
 class _Refusing(NoProxy):
@@ -151,10 +150,13 @@ async def test_the_agent_continues_if_the_saved_table_cannot_be_applied(tmp_path
         await manager.until(lambda: manager.attempts == 3)
 
 
-async def test_ipv6_addresses_of_ports_reach_the_network_but_not_older_versions(tmp_path: Path) -> None:
+async def test_the_network_gets_ports_and_routes_without_the_encodings_of_0_11(tmp_path: Path) -> None:
     service = pb.ServiceEndpoints(service_id="s", ports=[pb.PortConfig(published_port=80, host_ip="::1")])
     sent = pb.ServiceEndpoints.FromString(service.SerializeToString())
-    hide_ipv6_addresses(sent)
+    sent.ipv6_ports.extend(sent.ports)
+    sent.ports[0].host_ip = "192.0.0.8"
+    service.routes.add(host="*.a.test", target_port=80)
+    sent.routes.extend([pb.Route(host="_.a.test", target_port=80), pb.Route(host="_.a.test")])
     tables = TableFile(tmp_path / "endpoints", "boot-1")
     manager, network = FakeManager(), _Listening()
 
@@ -163,5 +165,8 @@ async def test_ipv6_addresses_of_ports_reach_the_network_but_not_older_versions(
         manager.assign(services=[sent])
         await manager.until(lambda: 2 in manager.applied)
 
-    assert not is_here(str(IPv4Address(sent.ports[0].host_ip)))
-    assert network.tables[-1] == tables.load() == EndpointTable([service], {}, {}, publish_ipv6=True)
+    expected = EndpointTable([service], {}, {}, publish_ipv6=True, nodes_without_overlays={})
+    assert network.tables[-1] == tables.load() == expected
+    # That release has saved the routes as it got them.
+    tables.save(replace(expected, services=[sent]))
+    assert tables.load() == expected

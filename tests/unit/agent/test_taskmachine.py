@@ -43,7 +43,7 @@ class Node:
         self.runtime = SimulatedRuntime("h", start_seconds=0, behaviour=lambda _: Behaviour(**behaviour))
         self.controller = SimulatedController(self.runtime, self.task)
         self.network = NoProxy()
-        self.has_session, self.has_older_leader = asyncio.Event(), asyncio.Event()
+        self.has_session = asyncio.Event()
         if has_session:
             self.has_session.set()
         self.statuses, self.calls = [], []
@@ -62,7 +62,6 @@ class Node:
             running=self._running,
             start_wait_reason=Routers().wait_reason(self.task),
             has_session=self.has_session,
-            has_older_leader=self.has_older_leader,
             hostname="host1",
         )
 
@@ -422,7 +421,7 @@ async def test_an_adopted_task_stays_unhealthy_until_its_check_passes():
     assert (await node.after()).health_error == ""
 
 
-@pytest.mark.parametrize("evictor", ["leader", "older leader", "job", "step"])
+@pytest.mark.parametrize("evictor", ["leader", "job", "step"])
 @in_exact_time
 async def test_an_unhealthy_task_is_stopped_and_fails_with_the_error_of_its_check(evictor):
     fields = {"job": {"job_iteration": {}}, "step": {"one_off": pb.ONE_OFF_PRE_START}}.get(evictor, {})
@@ -433,8 +432,6 @@ async def test_an_unhealthy_task_is_stopped_and_fails_with_the_error_of_its_chec
     await node.after()
     if evictor == "leader":
         node.machine.desire(FAILED)
-    elif evictor == "older leader":
-        node.has_older_leader.set()
     status = await node.after(11)
 
     assert (status.state, status.err, status.health_error) == (FAILED, "task: unhealthy: refused", "")

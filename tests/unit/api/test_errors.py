@@ -4,7 +4,6 @@ import grpc
 import pytest
 
 from swarmlet.api import errors
-from swarmlet.api.wire import TOO_OLD
 
 
 @pytest.mark.parametrize(
@@ -53,9 +52,8 @@ def test_a_followers_error_names_the_leader() -> None:
     assert errors.NotLeader().leader_address == ""
 
 
-def test_a_too_old_error_is_recognized_by_its_marker_or_an_older_managers_message():
+def test_a_too_old_error_is_recognized_by_its_marker():
     code = grpc.StatusCode.FAILED_PRECONDITION
 
-    assert type(errors.from_code(code, TOO_OLD)) is errors.TooOld
     assert type(errors.from_code(code, "in other words", "too-old")) is errors.TooOld
     assert type(errors.from_code(code, "in other words", "of a later release")) is errors.FailedPrecondition

@@ -63,7 +63,6 @@ async def test_a_request_during_a_running_backup_waits_for_the_next_run():
     [
         (a_cluster(), {}, "has no repository"),
         ({"recovery": {}}, {}, "paused"),
-        ({"feature_level": 3}, {"verify": True}, "backup verify needs feature level"),
         ({}, {"verify": True}, "no service has backups"),
         ({}, {"services": ["plain"]}, "--backup-cron '0 3 . . .' plain"),
         ({}, {"services": ["site"]}, r"service site has no backups\. "),

@@ -6,7 +6,6 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.api.features import CAUSES_LEVEL
 from swarmlet.api.taskcause import cause_of
 from swarmlet.api.updatestate import cannot_roll_back
 from swarmlet.cli.commands.stack import deploy
@@ -33,10 +32,6 @@ from tests.unit.manager.volumes.pinned_services import a_host, a_user, change, n
 OTHER_WORDS = "in other words"
 
 
-def at_level(cluster, level):
-    change(cluster, cluster.view.cluster(), lambda it: setattr(it, "feature_level", level))
-
-
 def reworded(stored):
     task = pb.Task()
     task.CopyFrom(stored)
@@ -56,7 +51,6 @@ def without_cause(stored):
 @pytest.mark.parametrize("is_down", [False, True], ids=["drained", "down"])
 def test_advice_names_the_awaited_volume_and_its_inactive_node(variant, user, is_down):
     with Cluster(a_host("a"), a_host("b")) as cluster:
-        at_level(cluster, CAUSES_LEVEL)
         start(cluster, a_user(**user))
         (home,) = places(cluster)
         state = pb.NODE_STATE_DOWN if is_down else pb.NODE_STATE_READY
@@ -80,7 +74,6 @@ def test_advice_names_the_awaited_volume_and_its_inactive_node(variant, user, is
 
 def test_a_task_that_waits_for_the_restore_causes_no_warning(monkeypatch, capsys):
     with Cluster(a_node()) as cluster:
-        at_level(cluster, CAUSES_LEVEL)
         change(cluster, cluster.view.cluster(), lambda it: setattr(it.recovery, "holds_tasks", True))
         start(cluster, a_service("web"))
         (task,) = cluster.tasks("web")
@@ -101,8 +94,6 @@ def test_the_orchestrator_stores_why_it_stops_a_task(monkeypatch):
     running = a_task(service, 1, pb.TASK_STATE_RUNNING, node_id=host.id)
     pending = a_task(service, 2, pb.TASK_STATE_PENDING, node_id=host.id)
     with Cluster(host, service, running, pending) as cluster:
-        at_level(cluster, CAUSES_LEVEL)
-
         cluster.commit(tasks.stop(running.id, NOW))
         cluster.commit(tasks.stop(pending.id, NOW))
 
@@ -132,17 +123,18 @@ async def test_a_misplaced_task_keeps_its_error_and_its_end_is_no_failure():
         (pb.DOWN_CAUSE_NOT_READY, "its engine does not answer", "Correct that"),
     ],
 )
-@pytest.mark.parametrize("level", [CAUSES_LEVEL - 1, CAUSES_LEVEL], ids=["old texts", "causes"])
-def test_advice_for_a_down_node_follows_its_stored_cause_or_its_legacy_text(cause, released, advice, level):
-    host, text = a_node(), OTHER_WORDS if level == CAUSES_LEVEL else released
+@pytest.mark.parametrize("has_cause", [False, True], ids=["old texts", "causes"])
+def test_advice_for_a_down_node_follows_its_stored_cause_or_its_legacy_text(
+    cause, released, advice, has_cause
+):
+    host, text = a_node(), OTHER_WORDS if has_cause else released
     with Cluster(host) as cluster:
-        at_level(cluster, level)
-
         cluster.commit(lambda tx: liveness._set_down(host.id, cause, text, None, NOW, tx))
 
         down = cluster.view.nodes.get(host.id)
+    if not has_cause:
+        down.status.ClearField("down_cause")
     problem = node_problem(node_row(down), 0, 0)
-    assert bool(down.status.down_cause) == (level == CAUSES_LEVEL)
     assert departure.down_cause(down) == cause
     assert departure.is_silent(down) == (cause != pb.DOWN_CAUSE_NOT_READY)
     assert problem.advice.startswith(advice)
@@ -170,10 +162,9 @@ def test_a_rejected_dns_challenge_is_recognized_by_its_class_or_legacy_text():
     assert backoff.was_over_dns(pb.CertificateFailure(message="over DNS, the record was not found"))
 
 
-def test_an_orderly_session_end_is_recognized_by_its_class_or_legacy_text():
+def test_an_orderly_session_end_is_recognized_by_its_class():
     def received(reason):
         return type(reason_of(pb.ManagerMessage.FromString(encode_close_reason(reason)).end))
 
     assert received(SessionEnded(OTHER_WORDS)) is SessionEnded
     assert received(Unavailable(OTHER_WORDS)) is Unavailable
-    assert received(Unavailable("the manager ended the session")) is SessionEnded

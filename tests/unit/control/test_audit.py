@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from contextlib import aclosing
 from datetime import timedelta
 
@@ -25,7 +24,6 @@ from swarmlet.control.serving.grpc import add_control_to_server, forwarded_autho
 from swarmlet.control.streams.events import EVENTS_PER_PAGE
 from swarmlet.store import history as history_module
 from swarmlet.store.authors import acting_as, controller
-from swarmlet.store.store import Store
 from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.verify import violations
 from swarmlet.util.task_set import cancel
@@ -290,19 +288,6 @@ async def test_an_audit_reader_is_woken_by_a_record_that_changes_no_object():
         await run(as_ann(fixture), "web", "sh")
 
         assert [event.action for event in (await asyncio.wait_for(waiting, 30)).events] == ["exec"]
-
-
-async def test_nothing_is_recorded_below_the_audit_feature_level():
-    fixture = a_fixture(level=2)
-
-    await as_ann(fixture).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
-
-    assert [(event.action, dict(event.attributes)) for event in await history(fixture)] == [
-        ("create", {"name": "web"})
-    ]
-    older = Store(now=lambda: NOW, rng=random.Random(), feature_level=2)
-    older.restore(fixture.store.applied_index, b"".join(fixture.store.snapshot()))
-    assert (older.view.history.record_count, older.view.history.revision_count) == (0, 0)
 
 
 async def test_a_forwarded_write_and_command_keep_their_author():

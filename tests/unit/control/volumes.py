@@ -1,7 +1,7 @@
 """Two nodes, one of them with volumes, and a service that uses one."""
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from tests.builders import a_cluster, a_node, a_service
 from tests.unit.control.fakes import make_fixture
 
@@ -24,6 +24,6 @@ def a_database(*, read_only=False, **placement):
     return service
 
 
-def fixture_with(*objects, level=VOLUME_CLAIMS_LEVEL):
+def fixture_with(*objects, level=FEATURE_LEVEL):
     """Returns a control fixture with node a, which has the volumes "data" and "logs", and node b."""
     return make_fixture(a_cluster(feature_level=level), a_host("a", "data", "logs"), a_host("b"), *objects)

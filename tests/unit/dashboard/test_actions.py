@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Superseded
-from swarmlet.api.features import WORK_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.audit import AuthoredControl
 from swarmlet.dashboard import dependencies
@@ -148,7 +148,7 @@ async def test_a_rebalance_says_beforehand_that_a_single_replica_stops():
 async def a_shop(node_state=pb.NODE_STATE_READY):
     """Yields the pages of a stack whose web depends on db, and the task of web."""
     node = a_node("one", state=node_state)
-    async with the_pages(a_cluster(feature_level=WORK_LEVEL), node) as pages:
+    async with the_pages(a_cluster(feature_level=FEATURE_LEVEL), node) as pages:
         await pages.log_in(**OPERATOR)
         control = AuthoredControl(pages.fixture.control, pb.Author(name="ann"))
         for key, needs in (("db", []), ("web", ["db"])):
@@ -196,7 +196,7 @@ async def test_the_removal_of_a_stack_does_not_wait_for_a_node_that_is_down():
 async def test_a_stack_removal_supersedes_a_running_command_on_the_same_stack() -> None:
     service = a_service("shop_web")
     service.spec.labels[STACK_LABEL] = "shop"
-    async with the_pages(a_cluster(feature_level=WORK_LEVEL), service) as pages:
+    async with the_pages(a_cluster(feature_level=FEATURE_LEVEL), service) as pages:
         await pages.log_in(**OPERATOR)
         control, view = pages.fixture.control, pages.fixture.store.view
         spec = pb.WorkSpec(name="stack shop", kind="stack deploy")

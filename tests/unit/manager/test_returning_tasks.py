@@ -46,6 +46,7 @@ def come_back(cluster, task, *, has_restarted=False):
         node.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY))
         if has_restarted:
             node.status.reports_due_at.FromDatetime(cluster.now + REPORT_DELAY)
+            node.status.returned_at.FromDatetime(cluster.now)
 
     cluster.unreachable.discard(task.node_id)
     change(cluster, cluster.view.nodes.get(task.node_id), mark)
@@ -275,17 +276,6 @@ def test_a_task_that_is_still_starting_does_not_displace_a_stand_in_that_runs(cl
     cluster.run(15)
 
     assert ids(cluster.serving()) == [stand_in.id]
-
-
-def test_an_older_agents_task_returns_after_it_has_had_the_time_to_report_its_end(cluster):
-    task = start(cluster, a_user())
-    go_down(cluster, task)
-
-    come_back(cluster, task, has_restarted=True)
-    assert not cluster.running("db")
-    cluster.run(REPORT_DELAY.total_seconds())
-
-    assert ids(cluster.running("db")) == [task.id]
 
 
 def test_a_task_is_reinstated_only_by_a_report_for_its_nodes_latest_return(cluster):

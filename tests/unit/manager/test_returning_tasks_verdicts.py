@@ -238,8 +238,6 @@ def test_a_task_returns_only_if_its_node_still_has_the_resources_for_it(other, e
         "report on this return": ({"returned_at": at(-2)}, "run lost"),
         "report on an earlier return": ({"returned_at": at(-1)}, ""),
         "the clock was set back": ({"returned_at": at(-3)}, ""),
-        "older agent": ({"reports_due_at": at(1)}, "wait 1s"),
-        "older agent has had its time": ({"reports_due_at": at(0)}, "run lost"),
     },
 )
 def test_a_task_returns_only_once_its_node_has_reported_on_it(status, expected):

@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.networks import DATA_PATH_IGNORED
 from swarmlet.network import dataplane, reconciler
 from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dataplane import NO_TABLE_ERROR
@@ -109,14 +108,9 @@ async def test_overlays_and_containers_follow_the_data_path(
     assert changed.called
 
 
-async def test_an_unavailable_data_path_or_one_that_the_managers_ignore_is_an_error(
-    node: Node, host: Host
-) -> None:
+async def test_an_unavailable_data_path_is_an_error(node: Node, host: Host) -> None:
     plane, table = await node.plane(data_path="wg0"), make_table()
     assert plane.errors() == []
-
-    await plane.apply(table)
-    assert plane.errors() == [DATA_PATH_IGNORED]
 
     await plane.apply(replace(table, nodes={"here": pb.NodeAddress(node_id="here", address=str(ON_TUNNEL))}))
     assert plane.errors() == []

@@ -8,13 +8,13 @@ from tests.builders import a_node, a_service, a_task
 from tests.unit.manager.scheduling import a_waiting_task, schedule
 
 
-def test_filters_store_only_reasons_that_a_leader_of_release_0_5_can_count() -> None:
+def test_filters_store_only_reasons_that_a_leader_of_the_last_release_can_count() -> None:
     known = (
         "availability plugin network_config overlays encryption routes constraints platform version "
         "pushed_image superseded resources host_port max_replicas"
     )
 
-    assert {kind.reason for kind in FILTERS} == set(known.split())
+    assert {kind.reason for kind in FILTERS} <= set(known.split())
 
 
 @pytest.mark.parametrize(

@@ -117,14 +117,6 @@ def test_no_host_reboots_unless_all_hosts_are_reachable(cluster, hosts):
     assert "give that: node reboot USER@HOST" in result.stderr and hosts.restarted == []
 
 
-def test_a_reboot_is_refused_if_the_leader_is_too_old_to_drain_on_shutdown(cluster, hosts):
-    hosts.set_version("one", "0.1.0")
-
-    result = cluster.run("node", "reboot", "worker")
-
-    assert "one has version 0.1" in result.stderr and hosts.restarted == []
-
-
 @pytest.mark.parametrize(
     "objects",
     [

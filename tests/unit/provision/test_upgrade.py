@@ -46,10 +46,6 @@ def plan_of(**changes):
     return "plan", base64.b64encode(json.dumps(hosts).encode()).decode()
 
 
-def heartbeat_seconds(cluster):
-    return cluster.view.cluster().spec.dispatcher.heartbeat_period_ns / SECOND_NS
-
-
 def test_each_active_node_is_drained_for_its_upgrade_and_then_restored(cluster, hosts):
     cluster.run("node", "update", "--availability", "pause", "two")
     before, seen = {node.id: node.spec for node in cluster.view.nodes}, []
@@ -118,21 +114,6 @@ def test_command_and_playbook_restart_no_manager_while_another_is_down(cluster, 
     assert "three is not Ready" in cluster.run(*UPGRADE, "two").stderr and hosts.restarted == []
     assert "three is not Ready" in step("begin", "two", "--drain=True")
     assert hosts.labels() == set()
-
-
-def test_command_and_playbook_lengthen_the_heartbeat_for_release_0_1_and_restore_it(cluster, hosts, step):
-    cluster.run("swarm", "update", "--dispatcher-heartbeat", "2s")
-    hosts.set_version("one", "0.1.0")
-    seen = []
-    hosts.after_restart = lambda _: seen.append(heartbeat_seconds(cluster))
-
-    cluster.run(*UPGRADE, "worker")
-    seen.append(heartbeat_seconds(cluster))
-    for words in (("begin", "two", "--drain=False"), ("finish", "two", ""), ("clean-up",)):
-        assert step(*words) == ""
-        seen.append(heartbeat_seconds(cluster))
-
-    assert seen == [10, 2, 10, 10, 2] and hosts.labels() == set()
 
 
 def test_the_playbook_resumes_an_interrupted_node_that_already_has_the_release(hosts, step):

@@ -3,18 +3,17 @@
 import pytest
 
 from swarmlet.api.errors import Conflict
-from swarmlet.api.features import VOLUME_DIFFERENCES_LEVEL
 from tests.builders import LocalProposer, a_cluster, a_node, make_store
 
 NAMES = [f"pr-{number:05}" for number in range(10_000)]
 CHANGED = ["app", *NAMES[:70], *NAMES[71:], "shop"]
 
 
-async def after_report(names, level=VOLUME_DIFFERENCES_LEVEL):
+async def after_report(names):
     """Returns a store whose node has changed from `NAMES` to `names`, and the log entry of that."""
     node = a_node("a", id="a")
     node.description.volumes.names[:] = node.description.volumes.empty[:] = NAMES
-    store = make_store(a_cluster(feature_level=level), node)
+    store = make_store(a_cluster(), node)
     store.attach(proposer := LocalProposer(store))
 
     def report(tx):
@@ -27,18 +26,15 @@ async def after_report(names, level=VOLUME_DIFFERENCES_LEVEL):
 
 
 @pytest.mark.parametrize(
-    ("names", "level", "is_short"),
+    ("names", "is_short"),
     [
-        (NAMES, VOLUME_DIFFERENCES_LEVEL, True),
-        (CHANGED, VOLUME_DIFFERENCES_LEVEL, True),
-        (CHANGED, VOLUME_DIFFERENCES_LEVEL - 1, False),
-        (CHANGED[::-1], VOLUME_DIFFERENCES_LEVEL, False),
+        (NAMES, True),
+        (CHANGED, True),
+        (CHANGED[::-1], False),
     ],
 )
-async def test_a_volume_inventory_entry_is_compact_if_all_managers_can_restore_its_lists(
-    names, level, is_short
-):
-    store, entry = await after_report(names, level)
+async def test_a_volume_inventory_entry_is_compact_if_its_lists_are_sorted(names, is_short):
+    store, entry = await after_report(names)
 
     inventory = store.view.nodes.get("a").description.volumes
     assert (inventory.names, inventory.empty) == (names, names[1:])

@@ -19,12 +19,3 @@
   ansible.builtin.debug:
     var: swarmlet_installed.stderr_lines
   when: swarmlet_installed.stderr | default('') != ''
-
-# Release 0.1 keeps the service that its own playbooks have set up.
-- name: Start the daemon of an earlier release
-  ansible.builtin.service:
-    name: swarmlet
-    state: "{{ 'restarted' if swarmlet_flags.changed | default(false) else 'started' }}"
-    enabled: true
-  throttle: 1
-  when: swarmlet_installer.rc != 0 and swarmlet_current.stat.exists

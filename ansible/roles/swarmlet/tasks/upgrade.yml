@@ -1,32 +1,20 @@
 ---
 # One node: switched to `swarmlet_release`, between the steps with which `node upgrade` guards a restart.
-- name: Restart the node with the new release
-  block:
-    - name: Wait for the other managers, and drain the node
-      ansible.builtin.import_tasks: step.yml
-      vars:
-        swarmlet_step: [begin, "{{ swarmlet_turn.node }}", "--drain={{ swarmlet_drain | bool }}"]
+- name: Wait for the other managers, and drain the node
+  ansible.builtin.import_tasks: step.yml
+  vars:
+    swarmlet_step: [begin, "{{ swarmlet_turn.node }}", "--drain={{ swarmlet_drain | bool }}"]
 
-    - name: Choose the new release
-      ansible.builtin.include_tasks: switch.yml
+- name: Choose the new release
+  ansible.builtin.include_tasks: switch.yml
 
-    - name: Restart the daemon
-      ansible.builtin.include_tasks: service.yml
+- name: Restart the daemon
+  ansible.builtin.include_tasks: service.yml
 
-    - name: Wait for the node and the services
-      ansible.builtin.import_tasks: step.yml
-      vars:
-        swarmlet_step: [finish, "{{ swarmlet_turn.node }}", "{{ swarmlet_turn.version }}"]
-
-    - name: Remember that it has succeeded
-      ansible.builtin.set_fact:
-        swarmlet_is_upgraded: true
-  always:
-    - name: Restore the swarm's settings when the run ends
-      ansible.builtin.import_tasks: step.yml
-      vars:
-        swarmlet_step: [clean-up]
-      when: swarmlet_is_upgraded is undefined or inventory_hostname == ansible_play_hosts_all[-1]
+- name: Wait for the node and the services
+  ansible.builtin.import_tasks: step.yml
+  vars:
+    swarmlet_step: [finish, "{{ swarmlet_turn.node }}", "{{ swarmlet_turn.version }}"]
 
 - name: Find releases that were there before the last one
   ansible.builtin.find:

@@ -7,7 +7,6 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.features import COMPOSE_IMPORT_LEVEL, require_feature
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.edits import first_line
 from swarmlet.cli.commands.compose.up import read_swarm
@@ -38,7 +37,6 @@ def import_project(
     """
     name = application.origin.name
     application.project.findings.check()
-    require_feature("compose import", COMPOSE_IMPORT_LEVEL, client.get(pb.Cluster).feature_level)
     record = CommandRecord.on_stack(client, name, is_partial=True)
     translation, omissions = _translate(application, keys, read_swarm(client, name).deployed)
     chosen = client.get(pb.Node, flags["node"]) if flags["node"] else None

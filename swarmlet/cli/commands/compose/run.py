@@ -13,7 +13,6 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, RIVAL_RUNS_LEVEL, RUN_SPECS_LEVEL, require_feature
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.commands.compose import project
@@ -44,8 +43,6 @@ from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.translation import Translation, check_contexts, with_builds
 from swarmlet.rules.data.project_files import archive_targets, is_folder
-from swarmlet.rules.data.storage import Storage
-from swarmlet.rules.data.volumes import is_remote
 from swarmlet.rules.data.writers import allows_writers, own_storages, starts_second_writer
 from swarmlet.stack.history import needed_services, read_histories
 from swarmlet.stack.losses import losses_of_plan
@@ -64,12 +61,10 @@ def run_once(client: Client, args: Sequence[str], flags: Mapping[str, Any]) -> i
     request = run_request([service_name(name, key), *args[1:]], {**flags, "node": ""})
     services = client.find(pb.Service, stack_filter(name))
     deployed = next((service for service in services if service.spec.name == request.reference), None)
-    level = client.get(pb.Cluster).feature_level
     may_use_deployed = deployed is not None and not any(flags[flag] for flag in _NEED_FILES)
     translation = None
     if not may_use_deployed or project.has_files():
         try:
-            require_feature("running a service as the files have it", RUN_SPECS_LEVEL, level)
             # Standard output is the command's alone.
             with redirect_stdout(sys.stderr), attention.block():
                 prepared, translation = _prepare(client, key, flags, is_deployed=deployed is not None)
@@ -82,7 +77,7 @@ def run_once(client: Client, args: Sequence[str], flags: Mapping[str, Any]) -> i
         with redirect_stdout(sys.stderr), attention.block():
             _start_deployed_dependencies(client, key, flags)
     spec = request.service_spec if request.HasField("service_spec") or deployed is None else deployed.spec
-    _protect_data(client, request, spec, level, is_allowed=flags["allow_data_loss"])
+    _protect_data(client, request, spec, is_allowed=flags["allow_data_loss"])
     if translation is None:
         return Connection(client, request).run()
     # The node compares the files just before the task starts, and takes them back when it ends.
@@ -107,7 +102,7 @@ def _prepare(
     reduced_stack = with_only(replace(stack, services={**stack.services, key: spec}), [key])
     dependencies = [] if run_flags["no_deps"] else _dependencies(stack, key)
     check_contexts(application, [key, *dependencies])
-    translation.check_volumes([key, *dependencies], allows_loss=run_flags["allow_data_loss"])
+    translation.check_volumes([key, *dependencies])
     if not run_flags["allow_data_loss"]:
         _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)
         if application.all_services[key].get("volumes_from"):
@@ -117,7 +112,6 @@ def _prepare(
         stack.services.values(),
         swarm.volumes,
         VolumeNodes(swarm.nodes, lambda: client.find(pb.Task), one_off=spec.name),
-        pins_paths=swarm.deployed.pins_paths,
         deployed=[service.spec for service in swarm.services],
     )
     used = {
@@ -305,7 +299,6 @@ def _protect_data(
     client: Client,
     request: pb.RunTaskRequest,
     spec: pb.ServiceSpec,
-    level: int,
     *,
     is_allowed: bool,
 ) -> None:
@@ -325,16 +318,12 @@ def _protect_data(
     first_writer = next((writer for writer in writers if starts_second_writer(request, spec, writer)), None)
     if first_writer is None or is_allowed:
         # The leader looks for one-off servers, and for those of other projects.
-        request.accepts_second_writer = is_allowed or allows_writers(spec) or level < RIVAL_RUNS_LEVEL
+        request.accepts_second_writer = is_allowed or allows_writers(spec)
         if not request.spec.command and not request.entrypoint:
-            # Managers below level 6 want a command for a single writer.
+            # The leader wants a command for a single writer that runs as it is deployed.
             request.spec.command.extend(spec.task_template.container_spec.args)
         return
-    require_feature("compose run", PROJECT_FOLDERS_LEVEL, level)
     request.read_only_data = True
-    # A leader of release 0.7 would leave the volumes of file servers writable.
-    for mount in request.service_spec.task_template.container_spec.mounts:
-        mount.read_only |= is_remote(mount) and Storage.of(mount) in data
     hint = f'use "swarmlet compose exec", stop the service, or allow two writers with {ALLOW_FLAG}'
     data_text = ", ".join(map(str, data))
     cause = f"this would be a second server beside {first_writer.name}"

@@ -42,7 +42,6 @@ _complete = names("services")
 @create_flags
 @click.pass_obj
 def create(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
-    from swarmlet.cli.commands.service.routes import require_options_level
     from swarmlet.cli.commands.service.spec import build_spec
     from swarmlet.cli.images.resolve import Lookup, resolve
 
@@ -58,7 +57,6 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> No
     container = spec.task_template.container_spec
     container.pull_auth = _credentials(image, flags)
     client = options.connect()
-    require_options_level(client, flags["route"])
     resolve_files(client, container.secrets, container.configs)
     lookup = Lookup(image, container.pull_auth)
     resolve(client, lookup, send_request=not flags["no_resolve_image"])
@@ -130,7 +128,6 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
 @dry_run_flags
 @click.pass_obj
 def update(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
-    from swarmlet.cli.commands.service.routes import require_options_level
     from swarmlet.cli.commands.service.update import (
         apply_update,
         asks_for_revision,
@@ -164,7 +161,6 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> No
             container.pull_auth = _credentials(container.image, flags)
 
     client = options.connect()
-    require_options_level(client, flags["route_add"])
     _resolve_networks(client, flags)
     resolve_files(client, flags["secret_add"], flags["config_add"])
     warnings: Iterable[str] = ()
@@ -268,7 +264,6 @@ def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.
     warnings = Warnings()
     revisions: list[pb.ServiceRevision] = []
     if number is not None:
-        # This request explains a missing history. An older leader would only call the option unknown.
         request = pb.ListRevisionsRequest(reference=reference)
         revisions += client.read(client.control.ListRevisions, request).revisions
 

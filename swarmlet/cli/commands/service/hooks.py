@@ -56,17 +56,11 @@ def create(options: GlobalOptions, args: tuple[str, ...], route: str | None) -> 
 
 def _routed_url(client: Client, service_id: str, host: str | None) -> tuple[str, str] | None:
     """Returns the beginning of a hook's URL under a routed name, and a warning; None if no name suits."""
-    from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
     from swarmlet.https.router.traffic import HOOK_PATH
     from swarmlet.https.routes.parsing import canonical_host
     from swarmlet.rules.routes.router import why_no_routes
 
-    # The router of an older node would pass the secret on to the route's tasks.
     nodes = [node for node in client.find(pb.Node) if not why_no_routes(node)]
-    if any(node.description.feature_level < ROUTE_TRAFFIC_LEVEL for node in nodes):
-        if host:
-            raise CliError('--route needs this version of Swarmlet on all nodes: see "swarmlet node ls"')
-        return None
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if nodes else ()
     named = [status for status in routes if "*" not in status.route.host]
     if host:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from swarmlet.api.features import REBALANCE_RESULTS_LEVEL
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.wait.timeout import may_be_left
@@ -69,9 +68,6 @@ def _announce_stops(services: Sequence[pb.Service]) -> None:
 
 def _wait(client: Client, requested: Sequence[pb.Service]) -> list[str]:
     """Waits for the rebalance, printing each move and why other tasks stay. Returns the failures."""
-    if client.get(pb.Cluster).feature_level < REBALANCE_RESULTS_LEVEL:
-        warn(['Until all managers are upgraded, this goes on in the background: see "swarmlet service ps".'])
-        return []
     progress = _Progress(requested, hostnames(client))
     with may_be_left("service ps SERVICE"):
         for response in client.stream(

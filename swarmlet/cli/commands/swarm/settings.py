@@ -7,8 +7,7 @@ from typing import Any
 
 import click
 
-from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
-from swarmlet.api.wire import ELECTION_TICKS, ELECTION_TICKS_MAX, TICK_NS, TOO_OLD
+from swarmlet.api.wire import ELECTION_TICKS, ELECTION_TICKS_MAX, TICK_NS
 from swarmlet.cli.commands.backup import backup_flags, set_backup_config
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags, acme_secret_flags
 from swarmlet.cli.commands.swarm.lock import (
@@ -177,8 +176,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **fl
     if flags["autolock"] is False and client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
         warn_of_absent_managers(client)
     with changing_key(bool(flags["autolock"])):
-        cluster = client.update(pb.Cluster, None, edit, notify_url=url, router_pull_auth=login).cluster
-        _check_stored(cluster, flags, url=url, login=login)
+        client.update(pb.Cluster, None, edit, notify_url=url, router_pull_auth=login)
         key = get_unlock_key(client) if flags["autolock"] and not was_locking else ""
     click.echo("Swarm updated.")
     if flags["backup_to"] not in (None, "off"):
@@ -192,19 +190,6 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **fl
         click.echo('Autolock was on already: "swarmlet swarm unlock-key" shows the key.', err=True)
     if flags["autolock"] is False and was_locking:
         warn_of_unstored_key(client)
-
-
-def _check_stored(cluster: pb.Cluster, flags: dict[str, Any], *, url: str | None, login: bytes) -> None:
-    """Raises CliError for settings that an older leader has ignored."""
-    is_new = (
-        login or flags["router_access_log"] or flags["router_keep_paths"] or flags["router_metrics"] is False
-    )
-    if is_new and cluster.feature_level < ROUTE_TRAFFIC_LEVEL:
-        raise CliError(f"the router's settings have no effect yet: {TOO_OLD}")
-    if url and not cluster.HasField("notifications"):
-        raise CliError(f"--notify was not set: {TOO_OLD}")
-    if cluster.spec.backup.repository and not cluster.HasField("backups"):
-        raise CliError(f"backups were not set up: {TOO_OLD}")
 
 
 def _set_router(spec: pb.ClusterSpec, flags: dict[str, Any]) -> None:
@@ -225,9 +210,8 @@ def _set_proxies(cluster: pb.Cluster, flags: dict[str, Any]) -> None:
     """Applies the flags for the router's trusted proxies and the PROXY protocol."""
     added, removed = flags["router_trusted_proxy_add"], flags["router_trusted_proxy_rm"]
     if added or removed or flags["router_proxy_protocol"]:
-        from swarmlet.cli.commands.service.routes import require_level, update_proxies
+        from swarmlet.cli.commands.service.routes import update_proxies
 
-        require_level(cluster, "a trusted proxy")
         update_proxies(cluster.spec.router, added, removed)
         if flags["router_proxy_protocol"]:
             cluster.spec.router.proxy_protocol = flags["router_proxy_protocol"] == "on"

@@ -155,10 +155,6 @@ def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeR
         request.accepted_claim_ids[:] = response.claim_ids
     if not (request.cancel or warnings.given):
         warn(response.warnings, "WARNING: ")
-    if not response.claim_ids:
-        # An older leader moves only the one volume.
-        response.claim_ids.append(response.claim_id)
-        response.operation_id = request.operation_id
     return response
 
 
@@ -173,9 +169,7 @@ def _report_move(claims: Sequence[pb.VolumeClaim]) -> None:
         names = ", ".join(claim.spec.name for claim in failed)
         subject = f"volume {names} was" if len(failed) == 1 else f"volumes {names} were"
         whose = "its" if len(failed) == 1 else "their"
-        # Only an older leader that has taken over moves some of them without the others.
-        outcome = f"{whose} services wait" if moved else f"{whose} services stay on {old}"
-        raise CliError(f"{subject} not moved, and {outcome}: {failed[0].move.error}")
+        raise CliError(f"{subject} not moved, and {whose} services stay on {old}: {failed[0].move.error}")
     copies = "its old copy" if len(moved) == 1 else "the old copies"
     names = " ".join(claim.spec.name for claim in moved)
     click.echo(f"To remove {copies}: swarmlet volume rm --node {old} {names}")

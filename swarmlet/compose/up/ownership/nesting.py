@@ -190,8 +190,8 @@ class Nesting:
         if not lacking:
             return []
         outer = {self._sources.volume_name(location.outer) for location in lacking}
-        older = sorted({*map(self._layout.older_node, outer)} - {""})
-        steps = [f"run this version of Swarmlet as root on {node}" for node in older]
+        unable = sorted({*map(self._layout.unable_node, outer)} - {""})
+        steps = [f"run Swarmlet as root on {node}" for node in unable]
         services = [
             *(location.service for location in places),
             *(name for name, _ in self._sources.uses(path)),

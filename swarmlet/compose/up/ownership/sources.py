@@ -172,7 +172,7 @@ class Sources:
         writable = Kind.FILES if deployed.obstacle else Kind.FOLDER
         try:
             if path.exists() and not path.is_dir():
-                is_kept = bool(targets) and (folder is not None or not deployed.file_obstacle)
+                is_kept = bool(targets) and (folder is not None or not deployed.obstacle)
                 return Kind.FOLDER if is_kept or (folder is not None and folder.is_written) else Kind.FILES
             if folder is not None:
                 return Kind.FOLDER if targets or has_writer or folder.is_written else Kind.FILES

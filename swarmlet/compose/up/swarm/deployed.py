@@ -9,7 +9,6 @@ from functools import cache, partial
 from pathlib import Path
 
 from swarmlet.api import pb
-from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
 from swarmlet.compose.up.checkout.archive import merged, read_archive
 from swarmlet.compose.up.swarm.layout import Layout
 from swarmlet.rules.data.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names
@@ -33,20 +32,16 @@ class Deployed:
     unnamed: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """The claimed volumes without a name, by service and target."""
     obstacle: str = ""
-    """Why writable folders cannot be volumes with the project's files yet; empty if they can."""
-    pins_paths: bool = False
+    """Why writable folders and files cannot be volumes with the project's files; empty if they can."""
+    pins_paths: bool = True
     archives: Mapping[str, Callable[[], list[bytes]]] = field(default_factory=dict)
     """By source: a function that reads the archives that services use."""
     configs: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
     """By name: a function that reads a mount's config, even one that is unused, as after `down`."""
     config_names: Mapping[str, list[list[str]]] = field(default_factory=dict)
     """By source, the keys in `configs` of each of its archives."""
-    file_obstacle: str = ""
-    """Like `obstacle`, for writable files."""
     remote_volumes: Set[str] | None = frozenset()
     """The NFS and plugin volumes; None if a node may have a volume that it does not report."""
-    older_holders: Mapping[str, str] = field(default_factory=dict)
-    """By volume: an older node that would delete every sent file that the next archive lacks."""
     layout: Layout = field(default_factory=Layout)
     single_files: Mapping[str, Callable[[], bytes | None]] = field(default_factory=dict)
     """By source, also after `down`: a function that reads the file, or returns None for a folder."""
@@ -63,7 +58,7 @@ def find_deployed(
     configs: Sequence[pb.Config],
     volumes: Sequence[pb.Volume],
     nodes: Sequence[pb.Node],
-    feature_level: int,
+    _feature_level: int,
     read_config: Callable[[str], bytes],
 ) -> Deployed:
     """Collects the deployed state of a project's mounts: their volumes, archives and times.
@@ -97,19 +92,11 @@ def find_deployed(
         sources={source: partial(_has_files, mounts, read_config) for source, mounts in references.items()},
         folders=folders,
         unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
-        obstacle=_obstacle(nodes, feature_level, PROJECT_FOLDERS_LEVEL),
+        obstacle=_obstacle(nodes),
         archives={source: partial(_archives, mounts, read_config) for source, mounts in references.items()},
-        file_obstacle=_obstacle(nodes, feature_level, SAVED_FILES_LEVEL),
         remote_volumes=_remote_volumes(nodes),
         configs={c.spec.name: partial(read_config, c.id) for c in configs if SOURCE_LABEL in c.spec.labels},
         config_names={source: _names_by_archive(parts) for source, parts in stored.items()},
-        older_holders={
-            copy.name: node.description.hostname
-            for node in nodes
-            for copy in node.description.volumes.folders
-            if copy.has_files and node.description.feature_level < SAVED_FILES_LEVEL
-        },
-        pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
         layout=Layout({service.spec.name: service.spec for service in services}, volumes, nodes),
         single_files={
             source: partial(_single_file, part_ids, read_config) for source, part_ids in ids.items()
@@ -208,25 +195,16 @@ def _remote_volumes(nodes: Sequence[pb.Node]) -> set[str] | None:
     """Returns the NFS and plugin volumes of all Docker nodes; None if a report may be incomplete."""
     engines = [node.description for node in nodes if node.description.engine.runtime == "docker"]
     is_known = all(
-        description.feature_level >= SAVED_FILES_LEVEL
-        and description.volumes.is_complete
-        and len(description.volumes.remote) < REMOTE_VOLUMES_MAX
+        description.volumes.is_complete and len(description.volumes.remote) < REMOTE_VOLUMES_MAX
         for description in engines
     )
     return {name for description in engines for name in description.volumes.remote} if is_known else None
 
 
-def _obstacle(nodes: Sequence[pb.Node], feature_level: int, needed: int) -> str:
-    """Returns what the swarm lacks for project volumes at feature level `needed`, as advice; else ""."""
+def _obstacle(nodes: Sequence[pb.Node]) -> str:
+    """Returns what the swarm lacks for project volumes, as advice; else ""."""
     ready = [node.description for node in nodes if node.status.state == pb.NODE_STATE_READY]
     engines = [node for node in ready if node.engine.runtime == "docker"]
-    if feature_level < needed:
-        return "upgrade all managers"
-    # A node that keeps folders has level 5 at least.
-    older = (node for node in engines if needed > max(node.feature_level, PROJECT_FOLDERS_LEVEL))
-    unable = sorted(
-        node.hostname for node in (*older, *(node for node in engines if not node.volumes.keeps_folders))
-    )
-    if unable:
-        return f"{unable[0]} needs this version of Swarmlet, running as root"
+    if unable := sorted(node.hostname for node in engines if not node.volumes.keeps_folders):
+        return f"{unable[0]} needs Swarmlet running as root"
     return "" if engines else "nodes need a Docker Engine"

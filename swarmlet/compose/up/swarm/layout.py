@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
-from swarmlet.api.features import DATA_FOLDERS_LEVEL
 from swarmlet.rules.data.project_files import is_known_as_empty
 from swarmlet.rules.data.volumes import SHARED, is_path
 
@@ -64,16 +63,12 @@ class Layout:
             v.name: v.hostname for v in claimed if v.name in volume_names and v.claim.spec.replica == SHARED
         }
 
-    def older_node(self, volume: str) -> str:
+    def unable_node(self, volume: str) -> str:
         """Returns a node that has or may get the volume, but cannot prepare data folders itself; else ""."""
         home = self.homes([volume]).get(volume)
         engines = (node.description for node in self.nodes if node.description.engine.runtime == "docker")
-        older = (
-            node
-            for node in engines
-            if node.feature_level < DATA_FOLDERS_LEVEL or not node.volumes.keeps_folders
-        )
-        return min((node.hostname for node in older if home in (None, node.hostname)), default="")
+        unable = (node for node in engines if not node.volumes.keeps_folders)
+        return min((node.hostname for node in unable if home in (None, node.hostname)), default="")
 
     def is_filled_by_engine(self, volume: str) -> bool:
         """Whether a node has files in the volume, and no user has imported them."""

@@ -66,30 +66,23 @@ class BroadcastLog:
             return None
         return self._once("kept", lambda: [part(keep()), self._digest_part()])
 
-    def since(self, revision: int, *, takes_changes: bool = True) -> bytes | None:
-        """Returns the changes since `revision`; None when that is too long ago to be known.
-
-        Without `takes_changes`, each changed key is sent in full instead of as a delta.
-        """
+    def since(self, revision: int) -> bytes | None:
+        """Returns the changes since `revision`; None when that is too long ago to be known."""
         if revision < self._complete_since:
             return None
         if not self._changes or self._changes[-1][0] <= revision:
             # Do not cache this result: revisions also rise without a change that would clear the cache.
             return b""
-        base_revision = revision if takes_changes else 0
-        return self._once((revision, base_revision), lambda: self._deltas(revision, base_revision))
+        return self._once(revision, lambda: self._deltas(revision))
 
-    def _deltas(self, revision: int, base_revision: int) -> list[bytes]:
-        """Returns a message part for each key changed after `revision`, and one for the digest.
-
-        Each part is the key's delta since `base_revision`, or its full value if that is 0.
-        """
+    def _deltas(self, revision: int) -> list[bytes]:
+        """Returns the delta of each key changed after `revision`, and a part for the digest."""
         keys: dict[str, None] = {}
         for changed, key in reversed(self._changes):
             if changed <= revision:
                 break
             keys[key] = None
-        return [*(self._notify(key, base_revision) for key in reversed(keys)), self._digest_part()]
+        return [*(self._notify(key, revision) for key in reversed(keys)), self._digest_part()]
 
     def _once(self, key: Hashable, make: Callable[[], Iterable[bytes]]) -> bytes:
         """Returns the joined result of `make`, cached under `key` until the next change."""

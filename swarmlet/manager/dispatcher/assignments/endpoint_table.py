@@ -73,13 +73,12 @@ class ClusterEndpointTable:
             digest, lambda: pb.Assignments(kept_service_ids=filter(self.is_for_all, self._entries))
         )
 
-    def deltas_for_all(self, revision: int, *, takes_changes: bool) -> bytes | None:
+    def deltas_for_all(self, revision: int) -> bytes | None:
         """Returns the changes since `revision` to the entries that are broadcast.
 
-        Returns None if that is too long ago. `takes_changes` says whether the node understands
-        ServiceEndpointsChange.
+        Returns None if that is too long ago.
         """
-        return self._for_all.since(revision, takes_changes=takes_changes)
+        return self._for_all.since(revision)
 
     def deltas_of(self, service_id: str, revision: int) -> bytes:
         """Returns the serialised changes of a service since `revision`; for 0, its whole entry."""

@@ -12,10 +12,9 @@ from swarmlet.manager.dispatcher.assignments import standalone_containers
 from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.rules.nodes.departure import is_silent
-from swarmlet.rules.routes.older_nodes import task_routes, with_placeholders
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.routes.spec import target_ports
-from swarmlet.rules.services.port_targets import hide_ipv6_addresses, mesh_ports, targets_in_task
+from swarmlet.rules.services.port_targets import mesh_ports, targets_in_task
 from swarmlet.rules.services.readiness import misses_called_ports, ports_for_callers
 from swarmlet.store.routes import routes_of_task
 from swarmlet.store.tables import Tables
@@ -37,9 +36,8 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
     if service is not None:
         entry.service_name = service.spec.name
         entry.ports.extend(ingress_ports(service))
-        hide_ipv6_addresses(entry)
         entry.networks.extend(_service_networks(view, service))
-        entry.routes.extend(with_placeholders(service.spec.endpoint_spec.routes))
+        entry.routes.extend(service.spec.endpoint_spec.routes)
         entry.mode = service.spec.endpoint_spec.mode
         entry.stack = service.spec.labels.get(STACK_LABEL, "")
         entry.local_networks.extend(_local_networks(view, entry.stack, service.spec))
@@ -90,10 +88,7 @@ def ingress_ports(service: pb.Service) -> Sequence[pb.PortConfig]:
 
 
 def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb.PortConfig]:
-    """The service's published ports with the task's own target ports; empty if those are the service's too.
-
-    Older nodes find a target port by its published port.
-    """
+    """The service's published ports with the task's own target ports; empty if they do not differ."""
     task_ports = [
         task_port for task_port in task.endpoint.ports if task_port.publish_mode == pb.PUBLISH_MODE_INGRESS
     ]
@@ -115,7 +110,7 @@ def _own_routes(view: Tables, task: pb.Task, routes: Sequence[pb.Route]) -> pb.T
     service = view.services.get(task.service_id)
     if service is None or target_ports(routes) <= target_ports(task.endpoint.spec.routes):
         return None
-    return task_routes(routes_of_task(service, task), routes)
+    return pb.TaskRoutes(routes=routes_of_task(service, task))
 
 
 def takes_connections(task: pb.Task) -> bool:

@@ -74,7 +74,6 @@ class NetworkAssignments:
     def __init__(self, node_id: str, source: Source, hello: pb.Hello) -> None:
         self._node_id = node_id
         self._source = source
-        self._takes_changes = hello.takes_changes
         self._services_digest, self._nodes_digest = hello.services_digest, hello.nodes_digest
         """Digests of the agent's state before this session; empty after the first complete assignments."""
         self._table_revision = 0
@@ -160,7 +159,7 @@ class NetworkAssignments:
         table, since = self._source.table, self._table_revision
         if since != table.revision:
             self._table_revision = table.revision
-            for_all = table.deltas_for_all(since, takes_changes=self._takes_changes)
+            for_all = table.deltas_for_all(since)
             if for_all is None:
                 raise ResyncRequired
             delta = for_all
@@ -267,7 +266,7 @@ class NetworkAssignments:
         for service_id in service_ids:
             # The store may have the node on further networks, but only changes on these reach the session.
             if not self.on.isdisjoint(table.networks_of(service_id)):
-                knows = self._takes_changes and service_id in self._services
+                knows = service_id in self._services
                 self._services.add(service_id)
                 parts.append(table.deltas_of(service_id, since if knows else 0))
             elif service_id in self._services:

@@ -41,7 +41,7 @@ async def hold_session(
             # Redirect the agent before doing any work for it: a thousand agents may have started at once.
             yield pb.ManagerMessage(end=pb.SessionEnd(transport=pb.SESSION_TRANSPORT_STREAM))
             return
-        # This ack makes the agent wait longer for the response. Older agents may not expect it.
+        # This ack makes the agent wait longer for the response.
         yield pb.ManagerMessage(heartbeat_ack=pb.HeartbeatAck())
     mailbox = _Mailbox()
     open_session = dispatcher.open if relay is None else relay.open_as_fallback

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
-from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.preview.change import is_stopped
@@ -244,8 +243,7 @@ class _Comparison:
             return f"first let {host} run it ({obstacle})"
         if data.name in folder_names(successor.spec.container_spec):
             return f'"swarmlet volume export --node {host} {data.name}" saves what its tasks wrote there'
-        can_pin = not is_path(data.name) or self.view.feature_level >= PATH_CLAIMS_LEVEL
-        if can_pin and not self.placement.pin_volumes and has_run(slot.task) and not self.is_renamed:
+        if not self.placement.pin_volumes and has_run(slot.task) and not self.is_renamed:
             return f"{how_to_pin(self.name)} keeps it with its data"
         return constraint
 

@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.features import BACKUPS_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.backups.jobs import service_job
 from swarmlet.backups.repository import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
 from swarmlet.backups.restore.dump_loader import Loaded
@@ -43,7 +43,7 @@ def a_database(replicas=1, **policy):
 def a_host(name, *volumes, **fields):
     node = a_node(name, id=name, **fields)
     node.description.engine.runtime = "docker"
-    node.description.feature_level = BACKUPS_LEVEL
+    node.description.feature_level = FEATURE_LEVEL
     node.description.volumes.names.extend(volumes)
     return node
 

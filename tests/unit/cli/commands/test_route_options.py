@@ -4,7 +4,6 @@ import pytest
 import yaml
 
 from swarmlet.api import pb
-from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.cli.commands.service.routes import parse_added
 from swarmlet.compose.export import describe
 from swarmlet.https.routes.options import option_texts
@@ -13,7 +12,6 @@ from swarmlet.stack.plan import ServiceChange
 from swarmlet.store.opened_paths import opened_paths
 from swarmlet.store.tables import Tables
 from tests.builders import a_service
-from tests.unit.cli.commands.changes import change
 from tests.unit.cli.commands.routed_services import create, update
 
 ADA = "ada:$2y$04$abcdefghijklmnopqrstuuvybHXQqehXl2NdtAhT6BAmwe6EZ8HOi\n"
@@ -238,25 +236,6 @@ def test_trusted_proxies_are_added_and_removed_in_any_address_notation(cluster):
     run("--router-trusted-proxy-rm=192.0.2.1/32")
 
     assert cluster.view.cluster().spec.router.trusted_proxies == ["2001:db8::/32"]
-
-
-def test_route_options_are_refused_while_a_manager_is_older(cluster):
-    def lower(tx):
-        with tx.edit(tx.view.cluster()) as changed:
-            changed.feature_level = ROUTE_OPTIONS_LEVEL - 1
-
-    create(cluster, "web")
-    change(cluster, lower)
-
-    # The client refuses by itself: an older leader would drop the option.
-    for result in (
-        create(cluster, "api", "--route=a.test:80,basic-auth=users"),
-        update(cluster, "web", "--route-add=a.test:80,basic-auth=users"),
-        deploy(cluster, STACK),
-        cluster.run("swarm", "update", "--router-trusted-proxy-add=192.0.2.1"),
-    ):
-        assert "upgrade all managers" in result.output
-        assert "from daemon" not in result.output
 
 
 def test_a_login_service_with_a_dependency_is_deployed_before_the_services_that_use_it():

@@ -3,7 +3,6 @@
 import re
 
 from swarmlet.api import pb
-from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.up.swarm.deployed import Deployed, find_deployed
 from tests.builders import a_node
 from tests.unit.compose.up.temporary_projects import translated
@@ -20,13 +19,13 @@ def deployed_by(translation):
     """Returns the state of a swarm after the translation was deployed."""
     stack, node = translation.stack, a_node("a")
     node.description.engine.runtime, node.description.volumes.keeps_folders = "docker", True
-    node.description.feature_level, node.description.volumes.is_complete = FEATURE_LEVEL, True
+    node.description.volumes.is_complete = True
     services = [pb.Service(spec=spec) for spec in stack.services.values()]
     for reference in (r for service in services for r in service.spec.task_template.container_spec.configs):
         reference.config_id = reference.config_name
     listed = [pb.Config(id=c.name, spec=pb.ConfigSpec(name=c.name, labels=c.labels)) for c in stack.configs]
     data = {config.name: config.data for config in stack.configs}
-    return find_deployed(services, listed, [], [node], FEATURE_LEVEL, data.get)
+    return find_deployed(services, listed, [], [node], 0, data.get)
 
 
 def volumes_of(translation, key="web"):

@@ -132,7 +132,7 @@ def test_data_folders_and_mounted_over_subfolders_are_not_sent(tmp_path):
         (
             "./d:/d",
             {"d": "a"},
-            {"deployed": Deployed(file_obstacle="upgrade all managers")},
+            {"deployed": Deployed(obstacle="nodes need a Docker Engine")},
             "1 file, sent with the service. What a task writes there is lost when it is replaced",
         ),
         (

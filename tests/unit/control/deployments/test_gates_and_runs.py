@@ -4,11 +4,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import DEPLOYMENTS_LEVEL
-from swarmlet.placement.filters import Pipeline
-from swarmlet.placement.node_set import NodeInfo
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.store.one_off import one_off_task, place
-from tests.builders import NOW, a_node, a_secret, a_service, a_task
+from tests.builders import NOW, a_secret, a_service, a_task
 from tests.unit.control.fakes import a_spec, created
 from tests.unit.control.one_off_tasks import run
 from tests.unit.control.volumes import a_database, a_host, fixture_with
@@ -28,17 +26,6 @@ async def test_canary_and_pre_start_are_refused_below_their_feature_level(fields
         await created(fixture_with(level=2), a_spec(**fields))
 
 
-async def test_one_off_tasks_need_their_feature_level_in_the_cluster_and_on_the_node():
-    web = a_service("web")
-    fixture = fixture_with(web, level=2)
-    old = a_node("old")
-    old.description.feature_level = 2
-
-    with pytest.raises(FailedPrecondition, match="needs feature level 3"):
-        await run(fixture, reference="web")
-    assert "too old" in Pipeline(placed(fixture, web)).rejection_reason(NodeInfo(old, []))
-
-
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
@@ -53,11 +40,11 @@ async def test_one_off_tasks_need_their_feature_level_in_the_cluster_and_on_the_
 )
 async def test_invalid_canary_and_pre_start_settings_are_refused(fields, reason):
     with pytest.raises(InvalidArgument, match=reason):
-        await created(fixture_with(level=DEPLOYMENTS_LEVEL), a_spec(**fields))
+        await created(fixture_with(level=FEATURE_LEVEL), a_spec(**fields))
 
 
 async def test_one_off_tasks_get_no_privileges_that_the_cluster_does_not_allow():
-    fixture = fixture_with(a_service("db"), level=DEPLOYMENTS_LEVEL)
+    fixture = fixture_with(a_service("db"), level=FEATURE_LEVEL)
 
     with pytest.raises(FailedPrecondition, match="does not allow"):
         await created(fixture, a_spec(pre_start={"steps": [{"args": ["a"], "privileged": True}]}))
@@ -70,7 +57,7 @@ async def test_the_stable_revision_keeps_its_secrets_and_hides_its_credentials()
     web.gate.stage = pb.ROLLOUT_STAGE_PRE_START
     web.gate.stable.spec.container_spec.secrets.add(secret_id=secret.id, secret_name="key")
     web.gate.stable.spec.container_spec.pull_auth = b"password"
-    fixture = fixture_with(secret, web, level=DEPLOYMENTS_LEVEL)
+    fixture = fixture_with(secret, web, level=FEATURE_LEVEL)
 
     await fixture.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
 

@@ -9,7 +9,7 @@ from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, FEATURE_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.taskstate import UNDEPLOYED_PREFIX
 from swarmlet.control.agents import TransientError
 from swarmlet.control.operations import runs
@@ -156,7 +156,6 @@ def with_container(**fields):
     [
         ({"reference": ""}, FEATURE_LEVEL, "names a service"),
         ({"reference": "db.7"}, FEATURE_LEVEL, "no such service: db.7"),
-        (with_container(), DEPLOYMENTS_LEVEL, "settings of its own"),
         (with_container(image="Not An Image"), FEATURE_LEVEL, "not a valid repository"),
         (
             with_container(secrets=[{"secret_id": "x", "secret_name": "key", "file": {"name": "k"}}]),

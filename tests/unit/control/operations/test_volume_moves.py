@@ -35,6 +35,10 @@ class Nodes:
 
 async def move(fixture, nodes, name="data", node="b"):
     request = pb.MoveVolumeRequest(operation_id=f"{name} to {node}", name=name, node=node)
+    response = await anext(move_volume(fixture.store, nodes, request, own_id="a"))
+    if not response.is_proposal:
+        return response
+    request.accepted_claim_ids[:] = response.claim_ids
     return await anext(move_volume(fixture.store, nodes, request, own_id="a"))
 
 
@@ -177,14 +181,6 @@ async def test_a_move_first_warns_if_the_target_lacks_resources_for_the_task():
     response = await propose(fixture, Nodes())
 
     assert response.is_proposal and "insufficient resources" in response.warnings[0]
-
-
-async def test_a_request_of_an_older_client_moves_only_the_named_volume():
-    fixture = fixture_with(*with_two_volumes())
-
-    await move(fixture, Nodes(b=pb.VolumeFacts(free_bytes=9 * GIB)))
-
-    assert [claim.spec.name for claim in fixture.store.view.volume_claims] == ["data"]
 
 
 DATA, WAL = volume("data-{{.Task.Slot}}", "/data"), volume("wal-{{.Task.Slot}}", "/wal")

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import random
-from contextlib import nullcontext
 
 import pytest
 
 from swarmlet.admission import CHECKS
 from swarmlet.api import pb
-from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.api.features import FEATURE_LEVEL, ROUTE_TRAFFIC_LEVEL, ROUTES_LEVEL
+from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca import tokens, unlockkey
 from swarmlet.ca.root import RootCA
 from swarmlet.control.membership.bootstrap import write_initial_cluster
 from swarmlet.store.store import Store
-from tests.builders import NOW, a_cluster, a_node, a_secret, make_store
+from tests.builders import NOW, a_cluster, a_secret, make_store
 from tests.unit.control.backups import CREDENTIALS, REPOSITORY
 from tests.unit.control.fakes import ControlFixture, make_fixture
 
@@ -460,14 +459,3 @@ async def test_after_a_recovery_tasks_are_released_before_schedules_resume():
 
     await changed(fixture, resume_schedules=True)
     assert not (await changed(fixture, release_tasks=True)).HasField("recovery")
-
-
-@pytest.mark.parametrize(
-    ("level", "is_refused"),
-    [(ROUTES_LEVEL - 1, False), (ROUTE_TRAFFIC_LEVEL - 1, True), (ROUTE_TRAFFIC_LEVEL, False)],
-)
-async def test_keep_paths_is_refused_while_a_node_that_can_run_a_router_is_too_old(level, is_refused):
-    node = a_node("edge", description={"feature_level": level, "engine": {"runtime": "docker"}})
-
-    with pytest.raises(FailedPrecondition, match="newer Swarmlet on edge") if is_refused else nullcontext():
-        assert (await changed(a_current_swarm(node), {"router": {"keep_paths": True}})).spec.router.keep_paths

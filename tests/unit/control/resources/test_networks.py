@@ -362,35 +362,25 @@ async def test_a_network_with_a_standalone_container_cannot_be_removed() -> None
 
 
 @pytest.mark.parametrize(
-    ("level", "driver", "subnets", "reason"),
+    ("driver", "subnets", "reason"),
     [
-        (2, pb.Driver(name="macvlan"), (), "--config-from needs feature level 3"),
-        (3, pb.Driver(name="overlay"), (), "use --config-from with the driver macvlan"),
-        (3, pb.Driver(name="macvlan"), ("192.0.2.0/24",), "user specified configurations are not supported"),
-        (3, pb.Driver(name="ipvlan", options={"parent": "eth0"}), (), "driver options are not supported"),
+        (pb.Driver(name="overlay"), (), "use --config-from with the driver macvlan"),
+        (pb.Driver(name="macvlan"), ("192.0.2.0/24",), "user specified configurations are not supported"),
+        (pb.Driver(name="ipvlan", options={"parent": "eth0"}), (), "driver options are not supported"),
     ],
 )
-async def test_a_network_that_cannot_use_a_configuration_network_is_refused(level, driver, subnets, reason):
+async def test_a_network_that_cannot_use_a_configuration_network_is_refused(driver, subnets, reason):
     spec = a_network_spec("lan", *subnets, driver_configuration=driver, config_from={"network": "here"})
 
     with pytest.raises((FailedPrecondition, InvalidArgument), match=reason):
-        await create(make_fixture(pb.Cluster(id="c1", feature_level=level)), spec)
+        await create(make_fixture(pb.Cluster(id="c1")), spec)
 
 
 @pytest.mark.parametrize(
-    ("node_level", "subnets", "warning", "needed_level"),
-    [
-        (3, ("192.0.2.0/24",), "", 3),
-        (2, ("192.0.2.0/24",), "until all nodes are upgraded", 0),
-        (3, (), "create it with an IPv4 --subnet", 0),
-    ],
+    ("subnets", "warning"), [(("192.0.2.0/24",), ""), ((), "create it with an IPv4 --subnet")]
 )
-async def test_a_macvlan_network_warns_if_tasks_could_get_duplicate_addresses(
-    node_level, subnets, warning, needed_level
-):
-    node = a_node()
-    node.description.feature_level, node.description.engine.runtime = node_level, networks.ATTACHED_RUNTIME
-    fixture = make_fixture(node)
+async def test_a_macvlan_network_warns_if_tasks_could_get_duplicate_addresses(subnets, warning):
+    fixture = make_fixture(a_node())
     spec = a_network_spec("lan", *subnets, driver_configuration=pb.Driver(name="macvlan"))
 
     response = await fixture.control.create_network(pb.CreateNetworkRequest(spec=spec))
@@ -401,7 +391,6 @@ async def test_a_macvlan_network_warns_if_tasks_could_get_duplicate_addresses(
     assert (
         await fixture.control.create_service(pb.CreateServiceRequest(spec=service))
     ).warnings == response.warnings
-    assert fixture.store.view.networks.get(response.network_id).node_feature_level == needed_level
 
 
 @pytest.mark.parametrize(

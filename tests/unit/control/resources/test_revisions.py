@@ -208,13 +208,3 @@ async def test_revisions_are_deleted_with_their_service():
     await fixture.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
 
     assert fixture.store.view.history.service_ids() == [services[1].id]
-
-
-async def test_the_revision_history_is_unavailable_while_there_are_older_managers():
-    fixture = a_fixture(level=2)
-    service = await created(fixture, a_spec())
-
-    with pytest.raises(FailedPrecondition, match="upgrade all managers first"):
-        await entries(fixture)
-    with pytest.raises(FailedPrecondition, match="upgrade all managers first"):
-        await go_back(fixture, service, 1)

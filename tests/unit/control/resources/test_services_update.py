@@ -395,7 +395,7 @@ async def test_a_rollback_to_a_network_that_is_gone_is_refused() -> None:
     await updated(fixture, web, a_spec())
     await drop_one(fixture, pb.Network, front.id)
 
-    with pytest.raises(NotFound, match=f"cannot be rolled back: network {front.id} was removed"):
+    with pytest.raises(NotFound, match="cannot be rolled back: network front was removed"):
         await updated(fixture, web, web.spec, rollback="previous")
 
 

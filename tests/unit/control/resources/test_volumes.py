@@ -52,21 +52,6 @@ async def test_volume_with_a_pin_setting_a_node_constraint_or_a_read_only_mount_
     assert (await create(fixture_with(), a_database(**settings))).warnings == []
 
 
-async def test_pins_and_claims_are_refused_below_their_feature_level():
-    fixture = fixture_with(level=1)
-    cluster = fixture.store.view.cluster()
-    update = pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
-    update.spec.orchestration.pin_volumes = True
-
-    for call in (
-        create(fixture, a_database(pin_volumes=True)),
-        claim(fixture, "a"),
-        fixture.control.update_cluster(update),
-    ):
-        with pytest.raises(FailedPrecondition, match="upgrade all managers first"):
-            await call
-
-
 async def test_claim_for_a_node_without_the_data_is_refused_unless_forced():
     fixture = fixture_with()
 

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Superseded
-from swarmlet.api.features import WORK_LEVEL
+from swarmlet.api.errors import InvalidArgument, Superseded
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.control.resources import work as records
 from swarmlet.monitoring.problems.work import UNRECORDED_SECONDS, WorkProblems
 from swarmlet.rules.commands.records import LEASE_SECONDS, RESUME_SECONDS
@@ -21,7 +21,7 @@ FINISHED, FAILED, INTERRUPTED = pb.WORK_STATE_FINISHED, pb.WORK_STATE_FAILED, pb
 
 
 class Swarm(StoreFixture):
-    def __init__(self, *objects, level=WORK_LEVEL):
+    def __init__(self, *objects, level=FEATURE_LEVEL):
         nodes = (a_node(name, id=name) for name in ("one", "two"))
         self.fixture = make_fixture(a_cluster(feature_level=level), *nodes, *objects)
         super().__init__(self.fixture.store)
@@ -194,11 +194,6 @@ async def test_command_records_are_bounded_and_finished_ones_are_evicted_first(m
     assert [each.spec.name for each in swarm.view.work] == ["c", "d"]
     with pytest.raises(InvalidArgument):
         await swarm.begin("x" * records.SPEC_BYTES_MAX)
-
-
-async def test_command_records_are_refused_below_their_feature_level():
-    with pytest.raises(FailedPrecondition, match="feature level 8"):
-        await Swarm(level=WORK_LEVEL - 1).begin()
 
 
 async def test_records_are_in_snapshots_and_not_in_the_audit_log():

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from tests.unit.control.fakes import created, scaled, updated
 from tests.unit.control.one_off_tasks import run
 from tests.unit.control.volumes import a_database, fixture_with
@@ -21,7 +21,7 @@ SEVERAL = [
 
 @pytest.fixture
 def fixture():
-    return fixture_with(level=VOLUME_SAFEGUARDS_LEVEL)
+    return fixture_with(level=FEATURE_LEVEL)
 
 
 def a_spec(mode=None, *, name="db", source="data", **settings):

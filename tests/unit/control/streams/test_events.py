@@ -19,7 +19,8 @@ from tests.unit.control.streams.event_history import history
 
 
 def shown(event: pb.Event) -> str:
-    attributes = {k: v for k, v in sorted(event.attributes.items()) if not k.startswith("com.docker.swarm")}
+    hidden = ("com.docker.swarm", "author", "revision")
+    attributes = {k: v for k, v in sorted(event.attributes.items()) if not k.startswith(hidden)}
     return f"{event.type} {event.action} {event.actor_id} {attributes}"
 
 
@@ -129,10 +130,13 @@ async def test_resuming_after_events_were_dropped_yields_a_warning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(events_module, "CHANGES_KEPT", 2)
-    fixture = make_fixture()
+    web = a_service("web")
+    fixture = make_fixture(web, *(a_task(web, id=name, state=pb.TASK_STATE_ASSIGNED) for name in "bcd"))
     first = await created(fixture, a_spec("a"))
-    for name in ("b", "c", "d"):
-        await created(fixture, a_spec(name))
+    for name in "bcd":
+        task = copied(fixture.store.view.tasks.get(name))
+        task.status.state, task.status.container_status.container_id = pb.TASK_STATE_READY, name
+        await change(fixture, task)
 
     async with aclosing(
         fixture.control.events(pb.EventsRequest(after_index=first.version.index))
@@ -141,7 +145,7 @@ async def test_resuming_after_events_were_dropped_yields_a_warning(
         rest = await anext(responses)
 
     assert list(warning.warnings) == [events_module.MISSED]
-    assert [event.attributes["name"] for event in rest.events] == ["c", "d"]
+    assert [event.actor_id for event in rest.events] == ["c", "d"]
 
 
 async def test_events_contain_no_secret_data() -> None:

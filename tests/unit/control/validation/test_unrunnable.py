@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
-from tests.builders import a_cluster, a_config, a_network, a_node, a_service, a_task
+from tests.builders import a_cluster, a_config, a_network, a_node, a_service
 from tests.unit.control.fakes import make_fixture, scaled, updated
 
 CONFIG = a_config("site")
@@ -111,18 +111,6 @@ async def test_a_stored_unrunnable_service_can_be_scaled_fixed_and_rolled_back()
     service = await updated(fixture, old, old.spec, rollback="previous")
 
     assert len(service.spec.task_template.networks) == 2
-
-
-async def test_an_update_names_the_nodes_that_are_too_old_for_its_stop_settings():
-    service, node = a_service(), a_node("old")
-    node.description.feature_level = 7
-    fixture = fixture_with(service, node, a_task(service, node_id=node.id))
-    spec = service_with(settings(StopGracePeriod=60 * 10**9)).spec
-
-    request = pb.UpdateServiceRequest(service_id=service.id, version=service.version.index, spec=spec)
-    (warning,) = (await fixture.control.update_service(request)).warnings
-
-    assert "on old is too old" in warning and warning.endswith("a grace period of 10s")
 
 
 async def test_network_options_without_effect_get_a_warning():

@@ -11,14 +11,13 @@ from swarmlet.cli.commands.service.routes import parse_added
 from swarmlet.https.agent.config import CHALLENGE_PATH, traefik_config
 from swarmlet.https.agent.options import UNAVAILABLE, Access, passwords_in
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.routes.older_nodes import with_placeholders
 from tests.unit.network.reachability import a_table as routed_table
 
 ACCESS = Access({"users": "ada:{SHA}a\nbob:{SHA}b"}, ["192.0.2.1/32"])
 
 
 def a_table(*routes):
-    entry = pb.ServiceEndpoints(service_name="web", routes=with_placeholders([*map(parse_added, routes)]))
+    entry = pb.ServiceEndpoints(service_name="web", routes=map(parse_added, routes))
     return EndpointTable(services=(entry,))
 
 

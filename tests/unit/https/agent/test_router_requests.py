@@ -19,7 +19,6 @@ from swarmlet.https.agent import options
 from swarmlet.https.agent.config import MARKER_STATUS, traefik_config
 from swarmlet.https.router.controller import router_spec
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.routes.older_nodes import with_placeholders
 from swarmlet.rules.routes.router import CONFIG_DIRECTORY
 from tests.engine.engine import EngineMissing
 from tests.freeport import free_port
@@ -110,7 +109,7 @@ class Router:
 
 
 def a_service(name, *routes, addresses=("127.0.0.1",)):
-    entry = pb.ServiceEndpoints(service_name=name, routes=with_placeholders([*map(parse_added, routes)]))
+    entry = pb.ServiceEndpoints(service_name=name, routes=map(parse_added, routes))
     for address in addresses:
         task = entry.endpoints.add(state=pb.ENDPOINT_STATE_ACTIVE)
         task.networks.add(network_id="ingress", addresses=[f"{address}/8"])

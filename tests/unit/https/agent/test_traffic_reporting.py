@@ -13,7 +13,6 @@ from swarmlet.https.agent.config import traefik_config
 from swarmlet.https.agent.hooks import UNKNOWN_PER_SECOND_MAX, HookRelay
 from swarmlet.https.agent.options import traefik_name
 from swarmlet.https.agent.traffic import TrafficMeter, route_traffic
-from swarmlet.rules.routes.older_nodes import real_routes
 from tests.unit.https.agent.router_metrics import metrics
 from tests.unit.network.endpoints import make_table
 from tests.unit.network.reachability import HERE, a_table
@@ -31,9 +30,8 @@ def test_route_metrics_sum_all_routers_and_exclude_websockets_from_response_time
 
 def test_requests_to_a_wildcard_route_are_counted():
     table = a_table(ingress=True)
-    # As the leader sends it, for nodes that know no wildcards.
-    table.services[0].routes[0].host = "_.shop.test"
-    (route,) = real_routes(table.services[0])
+    table.services[0].routes[0].host = "*.shop.test"
+    (route,) = table.services[0].routes
 
     found = route_traffic(metrics(3, router=f"{traefik_name(route)}@file"), table)
 

@@ -1,13 +1,10 @@
 """What `route ls` says about the tasks behind a route."""
 
-from unittest.mock import Mock
-
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.https.control.routes import Routes, route_status
-from tests.builders import a_cluster, a_node, make_store
+from swarmlet.https.control.routes import route_status
+from tests.builders import a_cluster, make_store
 from tests.unit.https.control.routed_services import ROUTE, routed, task_of
 
 PROBLEM = "web.1: nothing accepts connections on port 8080 (the task listens on 80)"
@@ -32,18 +29,3 @@ def test_a_failure_is_forgotten_once_its_slot_serves_or_the_service_has_changed(
 
     service.spec.task_template.container_spec.image = "mended"
     assert status_of(service, failed) == (0, "")
-
-
-@pytest.mark.parametrize(("level", "is_named"), [(3, True), (FEATURE_LEVEL, False)])
-async def test_a_node_that_does_not_check_the_ports_of_its_tasks_is_named(level, is_named):
-    service, node = routed(), a_node("old")
-    node.description.feature_level = level
-    task = task_of(service)
-    task.node_id = node.id
-    control = Mock(store=make_store(a_cluster(), node, service, task))
-
-    response = await Routes.list_routes(control, pb.ListRoutesRequest())
-
-    assert (
-        any(text.startswith("old does not check that tasks listen") for text in response.warnings) is is_named
-    )

@@ -1,7 +1,7 @@
 """Builds hosts for the router and sets a service's routes."""
 
 from swarmlet.api import pb
-from swarmlet.api.features import ROUTES_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.https.routes.parsing import parse_route
 from tests.builders import a_node
 
@@ -10,7 +10,7 @@ def routes(*texts):
     return pb.EndpointSpec(routes=map(parse_route, texts))
 
 
-def a_host(name, runtime="docker", level=ROUTES_LEVEL, **fields):
+def a_host(name, runtime="docker", level=FEATURE_LEVEL, **fields):
     node = a_node(name, id=name, **fields)
     node.description.engine.runtime, node.description.feature_level = runtime, level
     return node

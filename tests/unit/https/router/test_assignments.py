@@ -3,10 +3,8 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.https.router.controller import router_spec
 from swarmlet.https.routes.parsing import parse_route
-from swarmlet.rules.routes.older_nodes import real_routes
 from swarmlet.rules.routes.spec import target_in_endpoint
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import FakeAgent, an_overlay, leading
@@ -92,9 +90,8 @@ async def test_all_nodes_learn_at_which_port_each_task_serves_a_route():
         await agent.close()
 
 
-async def test_a_router_gets_the_newest_passwords_once_its_node_supports_route_options():
+async def test_a_router_gets_the_newest_passwords():
     node, service = a_node(), a_routed_service("a.test:80")
-    node.description.feature_level = ROUTE_OPTIONS_LEVEL - 1
     service.spec.endpoint_spec.routes[0].options.basic_auth = "users"
     router = pb.Service(id="router", spec=router_spec(pb.RouterConfig()))
     task = a_task(router, 0, node_id=node.id, endpoint=pb.Endpoint(spec=router.spec.endpoint_spec))
@@ -102,43 +99,14 @@ async def test_a_router_gets_the_newest_passwords_once_its_node_supports_route_o
     secret = pb.Secret(id="users", spec=pb.SecretSpec(name="users", data=ada.encode()))
     store = make_store(a_cluster(), node, router, task, service, secret)
 
-    def upgrade(tx):
-        with tx.edit(tx.view.nodes.get(node.id)) as changed:
-            changed.description.feature_level = ROUTE_OPTIONS_LEVEL
-
     def renew(tx):
         with tx.edit(tx.view.secrets.get("users")) as changed:
             changed.spec.data = bob.encode()
 
     async with leading(store) as dispatcher:
         agent = await FakeAgent(dispatcher, node.id).connect()
-        assert agent.for_router == []
-        for count, change in enumerate((upgrade, renew), 1):
-            await store.update(change)
-            await agent.until(lambda count=count: len(agent.for_router) == count)
+        await store.update(renew)
+        await agent.until(lambda: len(agent.for_router) == 2)
 
         assert [sent.passwords.files["users"] for sent in agent.for_router] == [ada, bob]
-        await agent.close()
-
-
-async def test_older_nodes_get_no_wildcard_route_but_still_open_its_port():
-    node, ingress, service = a_node(), an_overlay(ingress=True), a_routed_service("*.a.test:81")
-    task = a_task(
-        service,
-        1,
-        node_id=node.id,
-        endpoint=pb.Endpoint(spec=pb.EndpointSpec(routes=[parse_route("*.a.test:80")])),
-        networks_attachments=[pb.NetworkAttachment(network=ingress, addresses=["10.0.1.2/24"])],
-    )
-
-    async with leading(make_store(node, ingress, service, task)) as dispatcher:
-        agent = await FakeAgent(dispatcher, node.id).connect()
-
-        entry = agent.services[service.id]
-        (endpoint,), (real,) = entry.endpoints, real_routes(entry)
-        assert [(each.host, target_in_endpoint(each, endpoint)) for each in (*entry.routes, real)] == [
-            ("_.a.test", 80),
-            ("_.a.test", None),
-            ("*.a.test", 80),
-        ]
         await agent.close()

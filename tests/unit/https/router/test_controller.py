@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import ROUTES_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.https.router.controller import router_spec
 from swarmlet.rules.routes.router import DEFAULT_IMAGE, ROUTER_NAME
 from tests.builders import a_cluster, a_service
@@ -51,7 +51,7 @@ def test_the_router_follows_the_swarms_settings():
 
 
 def test_nodes_that_cannot_serve_routes_get_neither_the_router_nor_tasks_with_routes():
-    nodes = a_host("new"), a_host("old", level=ROUTES_LEVEL - 1), a_host("plain", runtime="process")
+    nodes = a_host("new"), a_host("plain", runtime="process")
     with Cluster(*nodes, a_service(replicas=3, endpoint_spec=routes("a.test:80"))) as cluster:
         cluster.run(10)
 
@@ -99,17 +99,10 @@ async def test_users_can_restart_the_router_but_not_change_remove_or_imitate_it(
         await created(fixture, a_spec("mine", endpoint_spec=pb.EndpointSpec(is_router=True)))
 
 
-async def test_routes_are_refused_until_all_managers_are_upgraded():
-    fixture = make_fixture(a_cluster(feature_level=ROUTES_LEVEL - 1))
-
-    with pytest.raises(FailedPrecondition, match="upgrade all managers"):
-        await created(fixture, a_spec(endpoint_spec=routes("a.test:80")))
-
-
 @pytest.mark.parametrize("endpoint", [{"Mode": "vip"}, None])
 async def test_routes_survive_an_update_by_a_client_of_docker(endpoint):
     web = a_service(endpoint_spec=routes("a.test/api:80"))
-    async with an_api(a_cluster(feature_level=ROUTES_LEVEL), web) as api:
+    async with an_api(a_cluster(feature_level=FEATURE_LEVEL), web) as api:
         read = await api.get("/services/web")
         assert read["Spec"]["EndpointSpec"]["Routes"] == [
             {"Host": "a.test", "Path": "/api", "TargetPort": 80}

@@ -3,7 +3,6 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.builders import a_service
 from tests.unit.https.router.router_hosts import a_host, set_routes
@@ -49,8 +48,3 @@ def test_an_image_that_cannot_be_pulled_is_reported_with_the_routes(swarm):
     set_router(swarm, image="missing:1")
 
     assert "--with-registry-auth" in str(swarm.ask("list_routes").warnings)
-
-
-def test_the_keep_paths_setting_is_refused_while_a_node_runs_an_older_release(swarm):
-    with pytest.raises(FailedPrecondition, match="needs a newer Swarmlet on one"):
-        set_router(swarm, keep_paths=True)

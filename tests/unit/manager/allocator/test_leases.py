@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import networks, pb
-from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.store.verify import addresses_given_twice
 from tests.builders import a_node, a_service
 from tests.unit.manager.allocator.builders import an_attachable, an_attached_node
@@ -15,13 +15,13 @@ from tests.unit.manager.stored_networks import an_overlay, on, stored
 
 def a_new_node(hostname):
     node = an_attached_node(hostname)
-    node.description.feature_level = NETWORK_OPTIONS_LEVEL
+    node.description.feature_level = FEATURE_LEVEL
     return node
 
 
 @pytest.fixture
 def cluster():
-    swarm = pb.Cluster(id="c1", feature_level=NETWORK_OPTIONS_LEVEL, ingress_removed=True)
+    swarm = pb.Cluster(id="c1", feature_level=FEATURE_LEVEL, ingress_removed=True)
     with Cluster(swarm, a_new_node("a"), a_new_node("b"), an_attachable("front", "10.1.0.0/24")) as made:
         made.run(1)
         yield made
@@ -147,12 +147,11 @@ def test_tasks_on_a_lan_get_different_addresses_of_its_range(driver):
 def test_a_task_goes_to_a_node_that_has_the_configuration_of_its_network():
     lan = a_lan()
     lan.spec.config_from.network = "here"
-    with Cluster(a_node("old"), a_new_node("new"), lan, on(a_service("web", 2), lan)) as cluster:
+    with Cluster(a_new_node("other"), a_new_node("new"), lan, on(a_service("web", 2), lan)) as cluster:
         cluster.run(5)
         errors = {task.status.err for task in cluster.tasks()}
         assert errors == {
-            'no suitable node (Swarmlet is too old on 1 node: network "lan"; '
-            'missing network configuration on 1 node: --config-only network "here")'
+            'no suitable node (missing network configuration on 2 nodes: --config-only network "here")'
         }
 
         describe(cluster, "new", lambda description: description.engine.config_networks.append("here"))

@@ -27,13 +27,10 @@ TIMEOUT_SECONDS = 10.0
 class FakeAgent:
     """One node's side of a session.
 
-    With `confirms`, it confirms each version of its assignments at once. With `old`, it accepts no deltas,
-    like an agent of the first release.
+    With `confirms`, it confirms each version of its assignments at once.
     """
 
-    def __init__(
-        self, dispatcher: Dispatcher, node_id: str, *, confirms: bool = True, old: bool = False
-    ) -> None:
+    def __init__(self, dispatcher: Dispatcher, node_id: str, *, confirms: bool = True) -> None:
         self.node_id = node_id
         self.source_address = "10.0.0.9"
         self.tasks: dict[str, pb.Task] = {}
@@ -59,7 +56,6 @@ class FakeAgent:
         self.services_digest = self.nodes_digest = b""
         self.services_received = 0
         """The number of whole service entries received, in all messages."""
-        self._is_old = old
         self._dispatcher = dispatcher
         self._outgoing: asyncio.Queue[pb.AgentMessage | None] = asyncio.Queue()
         self._received = asyncio.Condition()
@@ -73,7 +69,6 @@ class FakeAgent:
         hello = pb.Hello(
             address=address,
             description=description,
-            takes_changes=not self._is_old,
             services_digest=self.services_digest,
             nodes_digest=self.nodes_digest,
         )

@@ -371,17 +371,16 @@ def test_a_down_node_whose_certificate_has_expired_is_shown_as_refused() -> None
     assert run_virtually(messages) == ["its certificate has expired", "", "", ""]
 
 
-async def test_a_nodes_reconnection_time_is_stored_only_if_its_agent_checks_its_tasks() -> None:
+async def test_a_nodes_reconnection_time_is_stored_once() -> None:
     node = a_node(state=pb.NODE_STATE_DOWN)
     store = make_store(node)
     liveness = Liveness(store, now=lambda: NOW, period_seconds=lambda: 1.0)
 
-    async def register(*, checks_tasks: bool) -> pb.NodeStatus:
-        await liveness.register(node.id, pb.Hello(checks_tasks=checks_tasks), pb.NodeCaller(), 1.0)
+    async def register() -> pb.NodeStatus:
+        await liveness.register(node.id, pb.Hello(), pb.NodeCaller(), 1.0)
         return store.view.nodes.get(node.id).status
 
-    returned = await register(checks_tasks=True)
+    returned = await register()
     assert returned.HasField("returned_at")
-    assert returned.HasField("reports_due_at"), "an older leader needs it"
-    assert await register(checks_tasks=True) == returned
-    assert not (await register(checks_tasks=False)).HasField("returned_at")
+    assert returned.HasField("reports_due_at")
+    assert await register() == returned

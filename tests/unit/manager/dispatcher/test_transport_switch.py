@@ -133,7 +133,7 @@ async def test_a_session_is_not_moved_while_it_carries_logs_or_a_command(tmp_pat
     ("nodes", "options", "transport"),
     [
         pytest.param(100, {"has_stream": False}, "grpc", id="cannot reach the stream"),
-        pytest.param(1, {"prefers_stream": True}, "stream", id="older version"),
+        pytest.param(1, {"prefers_stream": True}, "stream", id="told to prefer it"),
     ],
 )
 async def test_an_agent_that_cannot_switch_transport_keeps_its_session(tmp_path, nodes, options, transport):
@@ -143,17 +143,6 @@ async def test_an_agent_that_cannot_switch_transport_keeps_its_session(tmp_path,
 
         assert not session.closed.is_set()
         assert swarm.link.transport == transport
-
-
-async def test_an_agent_uses_the_stream_if_the_leader_names_no_transport(tmp_path, monkeypatch):
-    monkeypatch.setattr(transport_switch, "transport_for", lambda *_: pb.SESSION_TRANSPORT_UNSPECIFIED)
-    monkeypatch.setattr(transport_switch, "MOVES_MAX", 0)
-    async with a_swarm(tmp_path, 1) as swarm:
-        session = await swarm.session()
-        if session.transport == GRPC:
-            session = await swarm.next_session(session)
-
-        assert session.transport == STREAM
 
 
 async def test_an_agent_retries_a_manager_without_another_handshake():

@@ -7,7 +7,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.api.features import LAST_GOOD_LEVEL, PUSHED_IMAGES_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.pushed_images import pushed_name
 from swarmlet.control.operations import pushed_images
 from swarmlet.control.operations.pushed_images import ImageTransfers, holders_of
@@ -22,7 +22,7 @@ AMD64 = "linux/amd64"
 
 def an_engine(name, architecture="x86_64"):
     node = a_node(name, id=name)
-    node.description.engine.runtime, node.description.feature_level = "docker", PUSHED_IMAGES_LEVEL
+    node.description.engine.runtime, node.description.feature_level = "docker", FEATURE_LEVEL
     node.description.platform.CopyFrom(pb.Platform(os="linux", architecture=architecture))
     return node
 
@@ -37,7 +37,7 @@ def a_push(version):
 class Swarm(StoreFixture):
     """Nodes a to d, and one of another platform. A node with any image has the lowest layer."""
 
-    def __init__(self, level=LAST_GOOD_LEVEL):
+    def __init__(self, level=FEATURE_LEVEL):
         nodes = [an_engine("arm", "aarch64"), *map(an_engine, "abcd")]
         self.fixture = make_fixture(a_cluster(feature_level=level), *nodes)
         super().__init__(self.fixture.store)
@@ -158,7 +158,7 @@ async def test_an_interrupted_upload_leaves_no_data_behind(swarm):
     assert (swarm.received, list(swarm.view.pushed_images), swarm.transfers.pushing) == ([], [], {})
 
 
-async def test_a_push_is_refused_for_a_wrong_name_too_many_images_or_an_old_feature_level(swarm, monkeypatch):
+async def test_a_push_is_refused_for_a_wrong_name_or_too_many_images(swarm, monkeypatch):
     forged = a_push(1)
     forged.spec.name = a_push(2).spec.name
     monkeypatch.setattr(pushed_images, "IMAGES_MAX", 1)
@@ -168,8 +168,6 @@ async def test_a_push_is_refused_for_a_wrong_name_too_many_images_or_an_old_feat
         await swarm.push(1, first=forged)
     with pytest.raises(FailedPrecondition, match="has 1 pushed images already"):
         await swarm.push(2)
-    with pytest.raises(FailedPrecondition, match="needs feature level 4"):
-        await Swarm(level=3).push(1)
 
 
 async def test_the_copy_of_a_lost_node_is_replaced_from_a_node_that_answers(swarm):

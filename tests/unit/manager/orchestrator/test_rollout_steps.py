@@ -421,8 +421,7 @@ def test_a_rollback_that_is_not_possible_pauses_and_says_why(previous, gate, obs
     assert state.status.message.startswith(f"failed. It cannot be rolled back: {obstacle}")
 
 
-@pytest.mark.parametrize(("level", "is_marked"), [(6, False), (7, True)])
-def test_a_refused_rollback_is_marked_only_if_all_managers_support_the_marker(level, is_marked):
-    state = rolled_back(web(gate={"keeps_canaries": True}), feature_level=level)
+def test_a_refused_rollback_is_marked():
+    state = rolled_back(web(gate={"keeps_canaries": True}))
 
-    assert state.status.cannot_roll_back == is_marked
+    assert state.status.cannot_roll_back

@@ -8,21 +8,16 @@ from copy import deepcopy
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import TooOld
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.wire import TOO_OLD
 from swarmlet.client.losses import restarted
-from swarmlet.dashboard.stacks import cluster_of
 from swarmlet.manager.preview import losses_in_steps, outcome
 from swarmlet.manager.preview.change import ProposedChange
 from swarmlet.manager.preview.outcome import LossTrial
 from swarmlet.rules.commands.losses import describe_loss
 from swarmlet.rules.data.project_files import FOLDER_LABEL
-from swarmlet.stack.losses import read_losses
 from swarmlet.stack.rollback import rollback_target
 from tests.builders import NOW, a_cluster, a_config, a_node, a_service, a_task, make_store
-from tests.unit.control.fakes import make_fixture
 
 UNNAMED = "a" * 64
 VOLUME = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
@@ -90,7 +85,7 @@ def test_a_drain_does_not_warn_of_mounts_that_hold_no_data(service, state):
         (
             with_mounts("web", FOLDER, replicas=2),
             {"names": ["data"], "folders": [{"name": "data", "is_written": True}]},
-            "without its volume data on one",
+            "waits for one, which has its data",
         ),
     ],
 )
@@ -109,14 +104,10 @@ def test_a_drain_names_a_folder_that_an_earlier_release_has_copied_for_the_task(
     assert "without its files in /media on one" in of_drain(web, config)[0]
 
 
-@pytest.mark.parametrize(
-    ("empty", "level", "is_lost"),
-    [(["data"], FEATURE_LEVEL, False), ([], FEATURE_LEVEL, True), (["data"], 6, True)],
-)
+@pytest.mark.parametrize(("empty", "is_lost"), [(["data"], False), ([], True)])
 @pytest.mark.parametrize("target", ["/data", "/"])
-def test_project_files_may_replace_a_volume_that_is_known_to_be_empty(empty, level, is_lost, target):
+def test_project_files_may_replace_a_volume_that_is_known_to_be_empty(empty, is_lost, target):
     objects, config = objects_of(with_mounts("web", VOLUME), names=["data"], empty=empty), a_config()
-    objects[0].description.feature_level = level
     spec = with_mounts("web").spec
     spec.task_template.container_spec.configs.add(
         config_id=config.id, file={"name": target, "writable": True, "archive_part": 1}
@@ -182,19 +173,6 @@ def test_a_volume_that_an_earlier_release_has_claimed_is_known_by_its_name_in_a_
     (warning,) = loss_warnings(view, specs=[db.spec], stack="store", is_project=True)
 
     assert 'write "name: shop"' in warning
-
-
-async def test_the_client_computes_the_losses_if_the_managers_are_too_old():
-    control = make_fixture(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
-
-    async def too_old(request):
-        raise TooOld(TOO_OLD)
-
-    control.preview_losses = too_old
-
-    (loss,) = await read_losses(cluster_of(control), removed_node_ids=["one"])
-
-    assert (loss.kind, loss.service) == (pb.LOSS_KIND_LEFT_BEHIND, "db")
 
 
 def test_a_rollback_that_only_undoes_a_scaling_suggests_rollback_to_a_revision():

@@ -3,8 +3,8 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
-from swarmlet.rules.data.project_files import FILE_LABEL, FOLDER_LABEL
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.rules.data.project_files import FOLDER_LABEL
 from swarmlet.store.volumes import is_unwritten
 from tests.unit.manager.harness import Cluster
 from tests.unit.manager.volumes.pinned_services import (
@@ -26,10 +26,10 @@ START_FIRST = pb.UpdateConfig(parallelism=1, order=pb.UPDATE_ORDER_START_FIRST)
 def cluster(request):
     hosts = [a_host(name) for name in "abc"]
     for host in hosts:
-        host.description.feature_level = PROJECT_FOLDERS_LEVEL
+        host.description.feature_level = FEATURE_LEVEL
         host.description.volumes.keeps_folders = True
     with Cluster(*hosts, seed=request.param) as cluster:
-        change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", PROJECT_FOLDERS_LEVEL))
+        change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", FEATURE_LEVEL))
         yield cluster
 
 
@@ -146,23 +146,6 @@ def test_start_first_update_overlaps_only_while_the_folder_has_no_data(cluster, 
     cluster.run(60, until=lambda: "web:2" in cluster.images())
 
     assert len(cluster.images()) == (1 if is_written else 2)
-
-
-def test_nodes_of_level_5_get_no_task_with_a_single_file_of_a_volume(cluster):
-    service = a_sharer()
-    service.spec.task_template.container_spec.mounts[0].volume_options.labels[FILE_LABEL] = "config.json"
-
-    start(cluster, service)
-
-    assert "Swarmlet is too old on 3 nodes: writable files of a project" in wait_error(cluster, "web")
-
-
-def test_older_nodes_get_no_task_with_a_folder(cluster):
-    change(cluster, node(cluster, "a"), lambda n: setattr(n.description, "feature_level", 4))
-
-    start(cluster, a_sharer(on="a"))
-
-    assert "Swarmlet is too old on 1 node: project folders" in wait_error(cluster, "web")
 
 
 def test_a_node_that_cannot_keep_folders_gets_no_task_with_one(cluster):

@@ -245,20 +245,11 @@ def test_existing_and_planned_claims_of_other_replicas_exclude_their_nodes():
     assert bindings.taken_nodes(VolumeKey("data", 2)) == {"n1", "n4"}
 
 
-@pytest.mark.parametrize(
-    ("level", "pin", "slot", "expected"),
-    [
-        (7, True, 1, ["/nfs/db"]),
-        (6, True, 1, ["/nfs/db"]),
-        (5, True, 1, []),
-        (7, None, 1, []),
-        (7, True, 0, []),
-    ],
-)
-def test_a_pinned_replica_needs_the_shared_file_systems_that_it_writes_to(level, pin, slot, expected):
+@pytest.mark.parametrize(("pin", "slot", "expected"), [(True, 1, ["/nfs/db"]), (None, 1, []), (True, 0, [])])
+def test_a_pinned_replica_needs_the_shared_file_systems_that_it_writes_to(pin, slot, expected):
     service = using(path("/nfs/db"), path("/nfs/docs", read_only=True), path(), pin_volumes=pin)
 
-    assert binding(service, host("n1", shares=["/nfs"]), level=level, slot=slot).shared_paths == expected
+    assert binding(service, host("n1", shares=["/nfs"]), slot=slot).shared_paths == expected
 
 
 @in_both_orders

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.rules.data.volumes import VolumeKey, expected_node_id
 from swarmlet.store.volumes import way_off_node, write_claim
 from tests.builders import GIB, a_global_service
@@ -24,7 +24,7 @@ from tests.unit.manager.volumes.pinned_services import (
 def cluster(request):
     """Controllers take turns in another order for each seed."""
     with Cluster(a_host("a"), a_host("b"), a_host("c"), seed=request.param) as cluster:
-        change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", VOLUME_CLAIMS_LEVEL))
+        change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", FEATURE_LEVEL))
         yield cluster
 
 
@@ -347,7 +347,7 @@ def inherited(cluster):
 
 @pytest.fixture
 def level_4(cluster):
-    change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", VOLUME_SAFEGUARDS_LEVEL))
+    change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", FEATURE_LEVEL))
 
 
 def a_plain_service(pin):
@@ -438,7 +438,7 @@ def test_a_full_list_of_volume_uses_evicts_only_the_oldest_use_by_a_removed_serv
         return [use.service for claim in cluster.view.volume_claims for use in claim.uses]
 
     monkeypatch.setattr("swarmlet.store.volumes.USES_MAX", 3)
-    change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", PATH_CLAIMS_LEVEL))
+    change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", FEATURE_LEVEL))
     start(cluster, a_user())
     for name in ("first", "second", "third"):
         start(cluster, a_user(name))

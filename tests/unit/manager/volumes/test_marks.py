@@ -7,7 +7,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
-from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.control.membership.bootstrap import single_manager_transaction
 from swarmlet.control.operations.volume_moves import begin_replacement
 from swarmlet.manager.volumes.marks import reconcile_marks
@@ -21,7 +21,7 @@ from tests.unit.store_fixture import StoreFixture
 
 def a_new_host(name, **fields):
     node = a_host(name, "data")
-    node.description.feature_level = VOLUME_SAFEGUARDS_LEVEL
+    node.description.feature_level = FEATURE_LEVEL
     node.MergeFrom(pb.Node(**fields))
     return node
 
@@ -30,9 +30,7 @@ class Swarm(StoreFixture):
     """Nodes a and b have the volume, and report their marks."""
 
     def __init__(self):
-        self.fixture = make_fixture(
-            a_cluster(feature_level=VOLUME_SAFEGUARDS_LEVEL), a_new_host("a"), a_new_host("b")
-        )
+        self.fixture = make_fixture(a_cluster(feature_level=FEATURE_LEVEL), a_new_host("a"), a_new_host("b"))
         super().__init__(self.fixture.store)
         self.calls, self.errors = [], []
 

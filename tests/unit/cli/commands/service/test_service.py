@@ -271,7 +271,7 @@ def test_rebalance_without_a_name_covers_every_replicated_service(daemon: FakeDa
     getattr(agent.spec.mode, "global").SetInParent()
     daemon.services[agent.id] = agent
 
-    result = daemon.run("service", "rebalance")
+    result = daemon.run("service", "rebalance", "--detach")
 
     assert result.stdout == "web\n"
     (request,) = [each for each in daemon.requests if isinstance(each, pb.UpdateServiceRequest)]

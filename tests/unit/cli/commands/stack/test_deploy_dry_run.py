@@ -6,8 +6,6 @@ import json
 
 import pytest
 
-from swarmlet.api.errors import TooOld
-from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli.commands.service import change
 from swarmlet.cli.images import resolve as images
 from swarmlet.registry.pinning import PinnedImage
@@ -139,16 +137,3 @@ def test_registry_credentials_count_as_a_change_only_if_they_differ(shop: Cluste
     assert "RegistryAuth: changed (not shown)" in shop.run(*update, "--dry-run").stdout
     shop.run(*update)
     assert shop.run(*update, "--dry-run").stdout == "Nothing would change.\n"
-
-
-def test_a_dry_run_against_an_older_manager_reports_placement_as_unknown(shop: Cluster, monkeypatch) -> None:
-    async def unimplemented(request):
-        raise TooOld(TOO_OLD)
-
-    monkeypatch.setattr(shop.fixture.control, "preview_services", unimplemented)
-
-    result = shop.run("service", "update", "--dry-run", "--format", "json", "--force", "shop_web")
-
-    (found,) = json.loads(result.stdout)["Changes"]
-    assert (found["Tasks"]["Replaced"], found["Unplaced"]) == (2, None)
-    assert "unknown whether all tasks would find a node" in result.stderr

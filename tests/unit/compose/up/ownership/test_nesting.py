@@ -7,7 +7,6 @@ import pytest
 import yaml
 
 from swarmlet.api import pb
-from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.up.swarm.deployed import find_deployed
 from swarmlet.rules.data.project_files import DATA_LABEL, DATA_VOLUMES_LABEL, INNER_LABEL, is_folder
 from tests.builders import a_node
@@ -28,12 +27,12 @@ def project(folder, volumes, files=None, deployed=None, **keys):
     return translated(folder, yaml.safe_dump({"services": services}), files, deployed=deployed)
 
 
-def swarm(*translations, stopped=(), is_down=False, level=FEATURE_LEVEL, elsewhere=()):
+def swarm(*translations, stopped=(), is_down=False, is_root=True, elsewhere=()):
     """Has run the services of these translations. The volumes are on node a, but for those of `elsewhere`."""
     specs = {key: deepcopy(spec) for each in translations for key, spec in each.stack.services.items()}
     node, volumes = a_node("a"), {}
-    node.description.engine.runtime, node.description.volumes.keeps_folders = "docker", True
-    node.description.feature_level, node.description.volumes.is_complete = level, True
+    node.description.engine.runtime, node.description.volumes.keeps_folders = "docker", is_root
+    node.description.volumes.is_complete = True
     for key, spec in specs.items():
         spec.mode.replicated.replicas = int(key not in stopped)
         for reference in spec.task_template.container_spec.configs:
@@ -49,9 +48,7 @@ def swarm(*translations, stopped=(), is_down=False, level=FEATURE_LEVEL, elsewhe
     configs = {config.name: config for each in translations for config in each.stack.configs}
     listed = [pb.Config(id=name, spec=spec) for name, spec in configs.items()]
     services = [] if is_down else [pb.Service(spec=spec) for spec in specs.values()]
-    return find_deployed(
-        services, listed, list(volumes.values()), [node], FEATURE_LEVEL, lambda name: configs[name].data
-    )
+    return find_deployed(services, listed, list(volumes.values()), [node], 0, lambda name: configs[name].data)
 
 
 def apart(folder, volumes, **given):
@@ -79,7 +76,7 @@ def test_a_subfolder_of_a_data_folder_is_one_volume(tmp_path, mode, files):
     assert volumes_of(first, "reader") == {"/in": EXPORTS}
     assert mount_at(first, "backup", "/all/exports").read_only
     assert not first.stack.configs and not unshared(first)
-    for later in (swarm(first), swarm(first, is_down=True), swarm(first, is_down=True, level=6)):
+    for later in (swarm(first), swarm(first, is_down=True)):
         assert project(tmp_path, volumes, deployed=later).stack.services == first.stack.services
 
 
@@ -138,11 +135,11 @@ def test_a_nested_mount_that_would_hide_files_is_deferred_until_their_writer_sto
 @pytest.mark.parametrize(
     ("given", "step"),
     [
-        ({"level": 6}, "version of Swarmlet as root on a"),
+        ({"is_root": False}, "run Swarmlet as root on a"),
         ({"elsewhere": ["other"]}, f"move {EXPORTS}-\\w+ a"),
     ],
 )
-def test_data_folders_are_not_shared_on_an_older_node_or_across_two_nodes(tmp_path, given, step):
+def test_data_folders_are_not_shared_on_a_node_without_root_or_across_two_nodes(tmp_path, given, step):
     volumes = {**WRITER, "other": ["./data/exports:/in"]}
 
     translation = project(tmp_path, volumes, deployed=apart(tmp_path, volumes, is_down=True, **given))
@@ -208,7 +205,8 @@ def test_a_volume_seeded_from_the_image_is_reported_once_and_keeps_its_mount_opt
     assert not options.no_copy and not any(label.startswith("io.swarmlet") for label in options.labels)
     assert not notices(project(tmp_path, WRITER, deployed=swarm(first)))
     assert (
-        "on a, the new volume starts with" in notices(project(tmp_path, WRITER, deployed=swarm(level=6)))[0]
+        "on a, the new volume starts with"
+        in notices(project(tmp_path, WRITER, deployed=swarm(is_root=False)))[0]
     )
 
 

@@ -190,17 +190,6 @@ def test_untracked_files_from_all_archives_of_a_folder_kept_by_down_are_restored
     assert sent(translation) == {"code": b"1", "a/.env": b"a", "b/.env": b"b"}
 
 
-def test_a_node_that_would_delete_unknown_files_after_down_stops_the_deployment(shop):
-    after_down = replace(deployed_folder(), older_holders={"shop_dir-d": "old1"})
-    translation = mounting(shop, "./d:/d", files={"d/a": ""}, deployed=after_down)
-    running = replace(deployed_by(translation), older_holders=after_down.older_holders)
-
-    with pytest.raises(FailedPrecondition, match="upgrade Swarmlet on old1 first"):
-        translation.check_volumes(["web"])
-    translation.check_volumes(["web"], allows_loss=True)
-    mounting(shop, "./d:/d", deployed=running).check_volumes(["web"])
-
-
 @pytest.mark.parametrize(
     ("deployed", "is_refused"),
     [

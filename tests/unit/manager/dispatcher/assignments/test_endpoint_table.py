@@ -30,24 +30,18 @@ NODE = a_node("here")
 class Reader:
     """A node that is told at times, as a session would."""
 
-    def __init__(self, *, takes_changes: bool) -> None:
+    def __init__(self) -> None:
         self.known: dict[str, pb.ServiceEndpoints] = {}
         self.digest = b""
-        self._takes_changes = takes_changes
         self._revision = 0
 
     def read(self, table: ClusterEndpointTable) -> None:
-        delta = (
-            table.deltas_for_all(self._revision, takes_changes=self._takes_changes)
-            if self._revision
-            else None
-        )
+        delta = table.deltas_for_all(self._revision) if self._revision else None
         if delta is None:
             self.known.clear()
             delta = table.everything_for_all()
         self._revision = table.revision
         sent = pb.ManagerMessage.FromString(delta).assignments
-        assert self._takes_changes or not sent.changed_services
         self.digest = sent.services_digest or self.digest
         for service_id in sent.removed_service_ids:
             self.known.pop(service_id, None)
@@ -66,7 +60,7 @@ async def test_applying_the_deltas_yields_the_whole_table(seed: int, monkeypatch
     services = [a_published_service(8080), a_service_on(front, name="db")]
     store = make_store(NODE, front, *services)
     table = ClusterEndpointTable()
-    readers = [Reader(takes_changes=rng.random() < 0.7) for _ in range(4)]
+    readers = [Reader() for _ in range(4)]
 
     for _ in range(200):
         service = rng.choice(services)
@@ -127,28 +121,21 @@ def _publish_or_not(transaction: Transaction, service_id: str) -> None:
             )
 
 
-async def test_current_agents_get_deltas_and_first_release_agents_get_whole_entries() -> None:
+async def test_agents_get_only_the_endpoints_that_have_changed() -> None:
     node, other = a_node("a"), a_node("b")
     service = a_published_service()
     tasks = [a_serving_task(service, node.id, slot=slot) for slot in (1, 2, 3)]
     store = make_store(node, other, service, *tasks)
 
     async with leading(store) as dispatcher:
-        new = await FakeAgent(dispatcher, node.id).connect()
-        old = await FakeAgent(dispatcher, other.id, old=True).connect()
+        agent = await FakeAgent(dispatcher, other.id).connect()
         await change_task(store, tasks[1].id, desired=pb.TASK_STATE_SHUTDOWN)
-        for agent in (new, old):
-            await agent.until(
-                lambda agent=agent: (  # type: ignore[misc]
-                    agent.endpoint_states(service.id)[tasks[1].id] == pb.ENDPOINT_STATE_DRAINING
-                )
-            )
+        await agent.until(
+            lambda: agent.endpoint_states(service.id)[tasks[1].id] == pb.ENDPOINT_STATE_DRAINING
+        )
 
-        assert [[e.task_id for e in change.endpoints] for change in new.changes] == [[tasks[1].id]]
-        assert not old.changes
-        assert new.services == old.services
-        await new.close()
-        await old.close()
+        assert [[e.task_id for e in change.endpoints] for change in agent.changes] == [[tasks[1].id]]
+        await agent.close()
 
 
 async def test_no_assignments_are_sent_to_a_closed_session() -> None:

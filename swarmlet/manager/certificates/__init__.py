@@ -1,1 +1,0 @@
-"""Holds only a program that older daemons start by name. The code is in `https.certificates`."""
