@@ -109,6 +109,7 @@ class SimulatedRuntime:
         start_seconds: float = 0.01,
         behaviour: Callable[[pb.Task], Behaviour] | None = None,
     ) -> None:
+        self.watched_paths: Sequence[str] = ()
         self.hostname = hostname
         self.cpus = cpus
         self.memory_bytes = memory_bytes
@@ -155,6 +156,9 @@ class SimulatedRuntime:
 
     async def disk_space(self) -> pb.Disk | None:
         return None
+
+    def watch_paths(self, paths: Sequence[str]) -> None:
+        self.watched_paths = paths
 
     async def image_call(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]

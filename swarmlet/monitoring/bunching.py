@@ -21,6 +21,7 @@ from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.rules.services.revision import is_held_back
 from swarmlet.rules.tasks.slot_tasks import SlotTasks
+from swarmlet.store.created_paths import missed_path
 from swarmlet.store.tables import Tables
 from swarmlet.util.plurals import first_few
 
@@ -100,8 +101,11 @@ class Bunching:
             for task in slot.failures
             if cause_of(task) or now - ended_at(task).timestamp() < FAILURES_WINDOW.total_seconds()
         }
+        replica = _with_spec(tasks[0], service)
         has_target = any(
-            self._could_take(node, service) for node in self._view.nodes if node.id not in avoided
+            self._could_take(node, service) and not missed_path(self._view, replica, node)
+            for node in self._view.nodes
+            if node.id not in avoided
         )
         return has_target and not any(
             why_stays(self._view, service.spec, _with_spec(task, service)) for task in tasks

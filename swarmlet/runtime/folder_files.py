@@ -17,7 +17,7 @@ import subprocess
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Set
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, NamedTuple
@@ -25,6 +25,7 @@ from typing import BinaryIO, NamedTuple
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
+from swarmlet.rules.data.folder_writes import is_scratch
 from swarmlet.rules.data.project_files import (
     BYTECODE,
     FINGERPRINT_LENGTH,
@@ -65,31 +66,70 @@ class Folder:
 
         By the directory's inode: a restore puts another in its place, whose files may be older.
         """
+        self._inode_without_data = 0
+        """The directory's inode, once it was seen without data."""
 
-    def report(self, name: str) -> pb.ProjectFolder:
-        """Says whether tasks have written to the folder; a folder that cannot be read counts as written."""
+    def report(self, name: str, copied: Collection[str] = ()) -> pb.ProjectFolder:
+        """Says what tasks have written to the folder; a folder that cannot be read counts as written.
+
+        Nothing is data at the paths `copied`, of which a deployment is about to give each task a copy.
+        """
         report = pb.ProjectFolder(name=name, is_written=True)
         with self._lock, suppress(OSError, RecursionError), _open_dir(self._directory) as root:
-            record, began_ns, inode = _read_record(root), time.time_ns(), os.fstat(root).st_ino
+            record = _read_record(root)
             report.has_files = record.has_files
             report.conflicts.extend(path[-200:] for path in record.conflicts[:CONFLICTS_MAX])
             report.unrecorded.extend(path[-200:] for path in record.unrecorded[:CONFLICTS_MAX])
             report.kept.extend(path[-200:] for path in record.kept[:KEPT_NAMES_MAX])
             report.conflict_count, report.kept_count = record.conflict_count, record.kept_count
-            project_fingerprints = {version[_FINGERPRINT] for version in (*record.laid, *record.pending)}
-            keys, mount_points = (
-                {project_fingerprint[_KEY] for project_fingerprint in project_fingerprints},
-                set(record.mount_points),
-            )
-            for parent, entry, path, file_status in _files(root):
-                if path_key(path) in mount_points and not file_status.st_size:
-                    continue
-                is_verified = file_status.st_ctime_ns < self._verified_ns.get(inode, 0)
-                if path_key(path) not in keys or not (
-                    is_verified or _fingerprint(parent, entry, path) in project_fingerprints
-                ):
-                    return report
-            report.is_written, self._verified_ns = False, {inode: began_ns - _CLOCK_TICK_NS}
+            report.writes = self._writes(root, name, record, {*record.covered, *map(path_key, copied)})
+            report.is_written = bool(report.writes)
+            if report.writes < pb.FOLDER_WRITES_DATA and not copied:
+                self._inode_without_data = os.fstat(root).st_ino
+        return report
+
+    def _writes(
+        self, root: int, name: str, record: pb.FolderRecord, covered: Set[str]
+    ) -> pb.FolderWrites.ValueType:
+        """Compares the folder with its record. `covered` are the keys of the paths that other mounts hide."""
+        began_ns, inode = time.time_ns(), os.fstat(root).st_ino
+        project_fingerprints = {version[_FINGERPRINT] for version in (*record.laid, *record.pending)}
+        keys = {project_fingerprint[_KEY] for project_fingerprint in project_fingerprints}
+        mount_points = set(record.mount_points)
+        writes, are_verified = pb.FOLDER_WRITES_UNSPECIFIED, True
+
+        def is_data(path: str) -> bool:
+            around = map(str, (PurePosixPath(path), *PurePosixPath(path).parents))
+            return not is_scratch(name, path) and covered.isdisjoint(map(path_key, around))
+
+        def is_skipped(directory: str) -> bool:
+            # A cache may have very many files, and one is enough.
+            return bool(writes) and path_key(directory) not in keys and not is_data(f"{directory}/")
+
+        for parent, entry, path, file_status in _files(root, is_skipped=is_skipped):
+            key = path_key(path)
+            if key in mount_points and not file_status.st_size:
+                continue
+            is_verified = file_status.st_ctime_ns < self._verified_ns.get(inode, 0)
+            if key in keys and (is_verified or _fingerprint(parent, entry, path) in project_fingerprints):
+                continue
+            if is_data(path):
+                return (
+                    pb.FOLDER_WRITES_NEW_DATA if inode == self._inode_without_data else pb.FOLDER_WRITES_DATA
+                )
+            writes = pb.FOLDER_WRITES_SCRATCH
+            are_verified &= key not in keys
+        if are_verified:
+            self._verified_ns = {inode: began_ns - _CLOCK_TICK_NS}
+        return writes
+
+    def check(self, check: pb.FolderCheck) -> pb.ProjectFolder:
+        """Returns a report whose conflicts are those that a deployment of these entries would have."""
+        report = self.report(check.name, [os.fsdecode(path) for path in check.copied])
+        with self._lock, _open_dir(self._directory) as root:
+            conflicts = [_display_path(path)[-200:] for path in _conflicts(root, check)]
+        report.conflicts[:] = conflicts[:CONFLICTS_MAX]
+        report.conflict_count = len(conflicts)
         return report
 
     def brief_report(self, name: str) -> pb.ProjectFolder:
@@ -253,13 +293,17 @@ class _Overlay:
         self._project: defaultdict[str, dict[str, _Entry]] = defaultdict(dict)
         self.owner = owner
         self.record = pb.FolderRecord(
-            uid=self.owner[0], gid=self.owner[1], mount_points=sorted(self._mount_points)
+            uid=self.owner[0],
+            gid=self.owner[1],
+            mount_points=sorted(self._mount_points),
+            covered=sorted(self._present_mount_points),
         )
         self.record.MergeFrom(origin)
         self._project[""]["."] = self._scan(files, "")
         versions = {entry.version for entries in self._project.values() for entry in entries.values()}
         self.changed = versions if before.pending else versions - set(before.laid)
         is_same = (before.uid, before.gid) == self.owner and before.mount_points == self.record.mount_points
+        is_same &= before.covered == self.record.covered
         is_same &= (before.generation, before.tracked) == (origin.generation, origin.tracked)
         self._is_repeated = versions == set(before.laid) or bool(before.conflicts)
         self.is_done = is_same and versions == set(before.laid) and not (before.pending or before.conflicts)
@@ -424,10 +468,38 @@ class _FileOverlay(_Overlay):
 
     def _is_removed(self, present_fingerprint: str, path: str) -> bool:
         """Whether the file is absent or empty. A task cannot remove a mounted file, so it empties it."""
-        return present_fingerprint in ("", fingerprint(path, hashlib.sha256().hexdigest()))
+        return present_fingerprint in ("", _empty_fingerprint(path))
 
     def _install(self, staged: Path, parent: int, name: str) -> None:
         _replace_mounted(staged, parent, name)
+
+
+def _empty_fingerprint(path: str) -> str:
+    return fingerprint(path, hashlib.sha256().hexdigest())
+
+
+def _conflicts(root: int, check: pb.FolderCheck) -> Iterator[str]:
+    """Yields the paths that the deployment changes, and where a task has left something else."""
+    record = _read_record(root)
+    laid = {version[_KEY]: version[_FINGERPRINT] for version in record.laid}
+    project_fingerprints = {
+        version[_FINGERPRINT] for version in (*record.laid, *record.pending, *record.left)
+    }
+    imported = set(record.imported)
+    for entry in check.entries:
+        path = os.fsdecode(entry.path)
+        key, names = path_key(path), path.lstrip("/").split("/")
+        if entry.fingerprint == laid.get(key, "") or key in imported or ".." in names:
+            continue
+        if entry.is_guessed and key not in laid:
+            continue
+        present_fingerprint = ""
+        # If a task has put something else in place of a folder, that folder's entry conflicts.
+        with suppress(OSError), _open_dir(".", *names[:-1], parent=root) as parent:
+            present_fingerprint = _fingerprint(parent, names[-1], path)
+        harmless = ("", entry.fingerprint, _empty_fingerprint(path) if check.is_single_file else "")
+        if present_fingerprint not in harmless and present_fingerprint not in project_fingerprints:
+            yield path
 
 
 def _replace_mounted(staged: Path, parent: int, name: str) -> None:
@@ -519,8 +591,15 @@ def _move_rest(origin: int, target: int, path: str) -> None:
             os.rename(name, other, src_dir_fd=origin, dst_dir_fd=target)
 
 
-def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat_result]]:
-    """Yields the directory, name, path and status of each file and link that may be data."""
+def _files(
+    folder: int, path: str = "", is_skipped: Callable[[str], bool] = lambda _: False
+) -> Iterator[tuple[int, str, str, os.stat_result]]:
+    """Yields the directory, name, path and status of each file and link that may be data.
+
+    `is_skipped` is asked for each directory.
+    """
+    if path and is_skipped(path):
+        return
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.name == BYTECODE or (entry.name == RECORD and not path):
@@ -529,7 +608,7 @@ def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat
                 file_status = entry.stat(follow_symlinks=False)
                 if stat.S_ISDIR(file_status.st_mode):
                     with _open_dir(entry.name, parent=folder) as inner:
-                        yield from _files(inner, f"{path}/{entry.name}")
+                        yield from _files(inner, f"{path}/{entry.name}", is_skipped)
                 elif stat.S_ISREG(file_status.st_mode) or stat.S_ISLNK(file_status.st_mode):
                     yield folder, entry.name, f"{path}/{entry.name}", file_status
 

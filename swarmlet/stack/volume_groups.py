@@ -17,7 +17,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
 from swarmlet.rules.data.project_files import folder_names, is_folder
 from swarmlet.rules.data.storage import Storage, is_shared, written_paths
-from swarmlet.rules.data.volumes import describe_volumes, local_mounts
+from swarmlet.rules.data.volumes import describe_volumes, is_path, local_mounts
 from swarmlet.stack.volume_nodes import VolumeNodes
 
 _REASONS_MAX = 3
@@ -140,6 +140,9 @@ def _home_of(
     """Returns the node with the group's existing volumes, if in the swarm. Raises if it is too small."""
     homes = [node for node in nodes.nodes if node.id == node_id]
     for home in homes:
+        # A claim would let tasks create the path there.
+        if any(map(is_path, new)) and (reason := nodes.why_no_path(home, group)):
+            raise FailedPrecondition(reason)
         if reason := nodes.why_too_small(home, group):
             raise FailedPrecondition(
                 f"new {describe_volumes(new)} must be with the other volumes of the same services, but "

@@ -11,6 +11,7 @@ from typing import Self
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.placement.fit import ROOM_FILTERS, model_task, room_for, why_never_fit, why_unfit
+from swarmlet.rules.data.created_paths import created_paths, describe_holders, lacks_path, path_holders
 
 REPLICAS_TRIED_MAX = 100
 
@@ -41,7 +42,19 @@ class VolumeNodes:
         """Says why the node could not run one of the services even if it had no tasks; else empty."""
         if reason := why_never_fit(node, map(self._task, group)):
             return reason
+        if reason := self.why_no_path(node, group):
+            return reason
         return "" if _has_engine(node) else f"{node.description.hostname} has no Docker Engine"
+
+    def why_no_path(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> str:
+        """Says which path of the services the node lacks, although another has files there; else empty."""
+        for spec in group:
+            for path in created_paths(spec):
+                holders = path_holders(path, self.nodes, spec.task_template.placement.constraints)
+                if holders and lacks_path(node, path):
+                    reason = describe_holders(path, holders)
+                    return f"service {spec.name} cannot run on {node.description.hostname} ({reason})"
+        return ""
 
     def why_too_small(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> str:
         """Says why even the empty node could not meet a service's reservations; else empty."""
@@ -57,11 +70,14 @@ class VolumeNodes:
 
     def open_to_first(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Node]:
         """Returns the nodes on which the scheduler could start the group's first task, whichever that is."""
-        firsts = [self._first_task(spec) for spec in group]
+        firsts = [(spec, self._first_task(spec)) for spec in group]
         return [
             node
             for node in filter(_has_engine, self.nodes)
-            if not all(why_unfit(node, [task], beside=self._others(node, group)) for task in firsts)
+            if not all(
+                self.why_no_path(node, [spec]) or why_unfit(node, [task], beside=self._others(node, group))
+                for spec, task in firsts
+            )
         ]
 
     def with_group(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> Self:

@@ -20,6 +20,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_starting, is_terminal
 from swarmlet.registry.reference import followed_tag
+from swarmlet.rules.data.created_paths import created_paths, one_off_paths
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import claimable_names, external_names, is_data_path
 from swarmlet.rules.data.volumes import has_mounts, is_moving
@@ -281,6 +282,7 @@ class Tables:
                 "awaits_lease": lambda n: {True for lease in n.leases if lease.is_waiting},
                 "guest_network": lambda n: {standalone.network_id for standalone in n.description.guests},
                 "volume": lambda n: n.description.volumes.names,
+                "filled_path": lambda n: dict.fromkeys(n.description.volumes.filled_paths),
                 "has_broken_paths": lambda n: [True] if n.description.broken_paths else [],
                 "shares": lambda n: [True] if n.description.volumes.shared_mounts else [],
                 "pushed_image": lambda n: n.description.pushed_images,
@@ -300,6 +302,7 @@ class Tables:
                 "port": _ports_of_service,
                 "stack": lambda s: [stack] if (stack := s.spec.labels.get(STACK_LABEL)) else [],
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
+                "created_path": lambda s: created_paths(s.spec),
                 "budget_group": lambda s: [group] if (group := budget_group(s.spec)) else [],
                 "key": lambda s: [(s.dependencies.stack, s.dependencies.key)] if s.dependencies.key else [],
                 "needs": lambda s: [(s.dependencies.stack, key) for key in s.dependencies.needs],
@@ -331,6 +334,7 @@ class Tables:
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
                 "local_volume": lambda t: [] if t.is_archived else claimable_names(t),
                 "external_data": external_names,
+                "created_path": one_off_paths,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "reference": lambda t: references(t.spec) if is_desired(t) else [],
                 "may_return": lambda t: [t.service_id] if t.may_return else [],

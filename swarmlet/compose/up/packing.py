@@ -9,10 +9,11 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from swarmlet.api import pb
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.changes import FileChanges
 from swarmlet.compose.up.checkout import folders
-from swarmlet.compose.up.checkout.archive import Archive, pack
+from swarmlet.compose.up.checkout.archive import Archive, Member, pack
 from swarmlet.compose.up.checkout.folders import CannotSend, Entry
 from swarmlet.compose.up.kinds import Kind, Mount
 from swarmlet.compose.up.loading.reader import Application
@@ -21,6 +22,7 @@ from swarmlet.compose.up.ownership.sources import Sources, slug
 from swarmlet.compose.up.swarm.deployed import MODIFIED_LABEL, SOURCE_LABEL, Deployed
 from swarmlet.compose.up.sync.contents import Contents
 from swarmlet.compose.up.sync.single_file import version_to_send
+from swarmlet.rules.data.folder_writes import is_scratch
 from swarmlet.rules.data.project_files import (
     PACKED_BYTES_MAX,
     PART_BYTES,
@@ -50,6 +52,8 @@ class Packer:
         """By folder: the note about secrets and private keys in it."""
         self.databases: dict[str, set[str]] = {}
         """By volume: the paths of the databases among the project's files."""
+        self.checks: dict[str, pb.FolderCheck] = {}
+        """By volume: what its nodes are asked before the deployment."""
         self.edited: dict[str, list[Path]] = {}
         """By config: the paths that differ from the deployed ones, if the config does."""
 
@@ -71,6 +75,7 @@ class Packer:
                 is_plain = not file.mode & 0o111 and 0 < len(file.data) <= PART_BYTES
                 data = file.data if is_plain else pack(Archive({source: file._replace(modified_ns=0)}))
                 labels = {MODIFIED_LABEL: str(file.modified_ns)} if file.modified_ns else {}
+                self._add_file_check(source, file)
             self._packed_bytes += len(data)
             if self._packed_bytes > PROJECT_BYTES_MAX:
                 raise CannotSend(f"brings the project's files to more than {PROJECT_BYTES_MAX >> 20} MiB")
@@ -99,6 +104,13 @@ class Packer:
         """Whether the source was sent into a volume, but no service still has the archive of its files."""
         has_volume = self._sources.volume_name(source) in self._deployed.folders
         return has_volume and self._relative(source) not in self._deployed.sources
+
+    def _add_file_check(self, source: Path, file: Member) -> None:
+        """Adds the check for a file that is mounted by itself, unless it is a copy or a log."""
+        volume, path = self._sources.volume_name(source), f"/{source.name}"
+        if self._sources.kinds[source] is Kind.FOLDER and not is_scratch(volume, path):
+            entry = pb.FolderEntry(path=os.fsencode(path), fingerprint=file.fingerprint(path))
+            self.checks[volume] = pb.FolderCheck(name=volume, entries=[entry], is_single_file=True)
 
     def _without_secrets(self, entries: list[folders.Entry]) -> list[folders.Entry]:
         """Leaves out a folder's secret files, unless it is listed: configs are not kept in memory only."""
@@ -152,6 +164,10 @@ class Packer:
         data = contents.pack(entries, lacks_archive=lacks_archive, removes_untracked=self._removes_untracked)
         volume = self._sources.volume_name(source)
         self.databases[volume] = {str(path.relative_to(source)) for path in contents.databases}
+        if is_volume:
+            copied = (path for path in sorted(hidden) if self._sources.chosen.get(path) is Kind.FILES)
+            names = [os.fsencode(f"/{path.relative_to(source)}") for path in copied]
+            self.checks[volume] = pb.FolderCheck(name=volume, entries=contents.checked, copied=names)
         return data, entries
 
 

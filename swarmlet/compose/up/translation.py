@@ -69,6 +69,8 @@ class Translation:
     """What the checkout lacks, although it can be deployed."""
     proposal: Sequence[Entry] = ()
     """Proposed `files` and `data` entries, for paths whose owner neither git nor the file states."""
+    folder_checks: Mapping[str, pb.FolderCheck] = field(default_factory=dict)
+    """By volume: what its nodes are asked before the deployment."""
 
     def notices_of(self, keys: Iterable[str]) -> list[Notice]:
         """Returns the notices of these services, without duplicates."""
@@ -155,6 +157,7 @@ def translate(
         edited=mounts.packer.edited,
         checkout_notices=checkout_notices,
         proposal=mounts.propose(),
+        folder_checks=mounts.packer.checks,
     )
 
 

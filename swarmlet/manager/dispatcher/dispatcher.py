@@ -46,6 +46,8 @@ from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWriter
 from swarmlet.manager.heartbeats import HEARTBEAT_JITTER, heartbeat_period_seconds
 from swarmlet.manager.usage import INTERVAL_MAX, UsageCache, interval_of
+from swarmlet.rules.data.created_paths import created_paths, one_off_paths
+from swarmlet.store.created_paths import watched_paths
 from swarmlet.store.store import Store
 from swarmlet.store.watch import ObjectChange, WatchOverflow
 from swarmlet.util.histogram import Histogram
@@ -235,6 +237,8 @@ class Dispatcher:
                 case pb.Task() as task:
                     if task.node_id and change.differs(change_filters.agent_facts):
                         tasks[task.node_id][task.id] = None
+                    if one_off_paths(task) and change.old is None:
+                        self._send_info()
                     if change.differs(endpoint_facts):
                         changed = services.setdefault(task.service_id, set())
                         if changed is not None:
@@ -242,6 +246,8 @@ class Dispatcher:
                 case pb.Service() as service:
                     services[service.id] = None
                     if change.differs(change_filters.measured_every):
+                        self._send_info()
+                    if created_paths(service.spec) and change.differs(lambda s: created_paths(s.spec)):
                         self._send_info()
                 case pb.Cluster():
                     self._send_session_settings()
@@ -428,6 +434,7 @@ class Dispatcher:
             image_cleanup=(self.store.view.cluster() or pb.Cluster()).spec.image_cleanup,
             trusted_roots_pem=trusted_roots_pem,
             issuer_public_key=issuer_public_key,
+            watched_paths=watched_paths(self.store.view),
             measured_service_ids=sorted(service.id for service in measured),
             measure_interval_ns=int(min(intervals, default=INTERVAL_MAX).total_seconds() * 1e9),
         )

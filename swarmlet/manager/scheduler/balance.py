@@ -22,6 +22,7 @@ from swarmlet.placement.overlap import is_exclusive, why_stays
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import claimable_names, unnamed_storages
 from swarmlet.rules.nodes.spread import DIFFERENCE_MIN, Spread, spread_labels
+from swarmlet.store.created_paths import missed_path
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import data_storages, written_copies
 
@@ -180,6 +181,8 @@ class Balance:
         hostname = self._view.hostname(target.id)
         if reason := why_unfit_now(target, move.replicas.model):
             return reason
+        if path := missed_path(self._view, move.task, target.node):
+            return f"{hostname} has no files at {path}"
         if target.is_nearly_full:
             return f"the disk of {hostname} is nearly full"
         if target.is_unreachable:

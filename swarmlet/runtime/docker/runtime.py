@@ -174,10 +174,19 @@ class DockerRuntime(Containers):
     async def disk_space(self) -> pb.Disk | None:
         return await self.disk.measure()
 
+    def watch_paths(self, paths: Sequence[str]) -> None:
+        self.inventory.paths.watched = paths
+
     def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        return self._transfers.answer(call, inputs)
+        return self._check(call.check) if call.HasField("check") else self._transfers.answer(call, inputs)
+
+    async def _check(self, check: pb.MountsCheck) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        """Yields what a deployment would find in the project's folders and the host's paths."""
+        folders = await self.folders.check(check.folders)
+        filled_paths = await self.inventory.paths.filled(check.paths)
+        yield pb.VolumeAnswer(checked=pb.CheckedMounts(folders=folders, filled_paths=filled_paths))
 
     def image_call(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]

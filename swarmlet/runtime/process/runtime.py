@@ -161,6 +161,9 @@ class ProcessRuntime:
     async def disk_space(self) -> pb.Disk | None:
         return None
 
+    def watch_paths(self, paths: Sequence[str]) -> None:
+        """Does nothing, since processes have no mounts."""
+
     def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:

@@ -20,6 +20,7 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.compose.mount_checks import FolderChecks
 from swarmlet.cli.commands.compose.unset_variables import lost_variables
 from swarmlet.cli.commands.compose.up import Swarm, read_swarm, with_only
 from swarmlet.cli.commands.stack.deploy import carry_out
@@ -104,6 +105,8 @@ def bring_files(
     attention.add(edits.translation.notices_of(sorted(keys | unchanged)))
     if not edited:
         return None
+    checks = FolderChecks(client, edits.translation, {change.key: change.spec for change in edited})
+    checks.refuse(checks_splits=False)
     for change in edited:
         file_names = edits.names([change.key]) or "the edited files"
         click.echo(one_line(f'{change.key}: bringing {file_names}. "swarmlet compose rollback" undoes that'))

@@ -24,6 +24,7 @@ from swarmlet.cli.commands.compose.edits import (
     with_ids,
 )
 from swarmlet.cli.commands.compose.lifecycle import change_state
+from swarmlet.cli.commands.compose.mount_checks import with_paths
 from swarmlet.cli.commands.compose.unset_variables import set_variables
 from swarmlet.cli.commands.compose.up import RESOLUTIONS, Swarm, news, warn_of_stale_files, with_only
 from swarmlet.cli.commands.service.exec import Connection, run_request
@@ -111,7 +112,11 @@ def _prepare(
     claims = plan_claims(
         stack.services.values(),
         swarm.volumes,
-        VolumeNodes(swarm.nodes, lambda: client.find(pb.Task), one_off=spec.name),
+        VolumeNodes(
+            with_paths(client, swarm.nodes, stack.services.values()),
+            lambda: client.find(pb.Task),
+            one_off=spec.name,
+        ),
         deployed=[service.spec for service in swarm.services],
     )
     used = {

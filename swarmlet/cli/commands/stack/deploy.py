@@ -66,10 +66,12 @@ def roll_back_stack(client: Client, name: str, flags: Mapping[str, Any]) -> None
         steps = flags["steps"]
         plan, state = result_of(plan_rollback(cluster_of(client), name, steps, force=flags["force"]))
         if plan.stack.is_project:
-            from swarmlet.cli.commands.stack.revived_files import revived_files
+            from swarmlet.cli.commands.stack.revived_files import check_restored, revived_files
 
             attention.add(dict.fromkeys(revived_files(client, plan)))
         carry_out(client, plan, state, flags, work=record)
+    if plan.stack.is_project and not (flags["detach"] or flags.get("dry_run")):
+        check_restored(client, plan)
 
 
 def carry_out(

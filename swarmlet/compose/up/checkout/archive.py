@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import io
 import os
 import stat
@@ -21,6 +22,8 @@ from swarmlet.rules.data.project_files import (
     MODIFIED_HEADER,
     PACKED_BYTES_MAX,
     PLACEHOLDERS,
+    fingerprint,
+    link_digest,
 )
 
 
@@ -50,6 +53,12 @@ class Member(NamedTuple):
         umask = os.umask(0o077)  # It can only be read by setting it.
         os.umask(umask)
         return self._replace(mode=deployed_mode) if (self.mode ^ umask) & stat.S_IWGRP else self
+
+    def fingerprint(self, path: str) -> str:
+        """Returns how a folder's record identifies this member at that path, which begins with a slash."""
+        if self.type == tarfile.SYMTYPE:
+            return fingerprint(path, link_digest(self.data))
+        return fingerprint(path, "" if self.is_folder else hashlib.sha256(self.data).hexdigest())
 
     @property
     def is_folder(self) -> bool:

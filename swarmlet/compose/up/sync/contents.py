@@ -14,16 +14,19 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from pathlib import Path
 
+from swarmlet.api import pb
 from swarmlet.compose.up.checkout import folders
 from swarmlet.compose.up.checkout.archive import Archive, Member, merged, pack, read_archive, read_member
+from swarmlet.compose.up.kinds import Kind
 from swarmlet.compose.up.ownership.guesses import Guesses, topmost_untracked
 from swarmlet.compose.up.ownership.owners import WILDCARD, Owner
 from swarmlet.compose.up.ownership.sources import Sources
 from swarmlet.compose.up.sync import replacement
 from swarmlet.compose.up.sync.retention import Retention
+from swarmlet.rules.data.folder_writes import is_scratch
 from swarmlet.rules.data.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
 
 
@@ -43,6 +46,8 @@ class Contents:
         """The SQLite databases in the archive."""
         self.edited: list[Path] = []
         """The files that the archive adds to the deployed ones, changes or removes."""
+        self.checked: list[pb.FolderEntry] = []
+        """The entries that the deployment must be able to change, if the folder is a volume."""
 
     def list_entries(self) -> list[folders.Entry]:
         """Lists the local files and folders to send, without those withheld as data."""
@@ -83,6 +88,8 @@ class Contents:
         self.databases = {
             path for path, member in members.items() if folders.begins_database(path, member.data)
         }
+        if self._sources.kinds[self._source] is Kind.FOLDER:
+            self.checked = list(self._checked_entries(members))
         if not self._deployed and self._sources.was_sent(self._source):
             self.changes.uncompared = self.changes.unowned
         if lacks_archive:
@@ -92,6 +99,28 @@ class Contents:
             if _is_equivalent(archive.members, members):
                 return data
         return pack(Archive(members, next((archive.generation for archive in self._deployed.values()), "")))
+
+    def _checked_entries(self, members: Mapping[Path, Member]) -> Iterator[pb.FolderEntry]:
+        """Yields the entries whose change must not be held back by a task's change.
+
+        The task's version stays if it is a database, is listed below `data`, or is an untracked cache or log.
+        """
+        volume = self._sources.volume_name(self._source)
+        removed = {path: self._deployed_members[path] for path in sorted(self.changes.removed)}
+        for path, member in (*members.items(), *removed.items()):
+            if path == self._source or not self._hidden.isdisjoint({path, *path.parents}):
+                continue
+            name, owner = f"/{path.relative_to(self._source)}", self._owner(path)
+            is_owned = member.git == TRACKED or owner is Owner.PROJECT
+            is_servers = owner is Owner.SERVER and (path in removed or not is_owned)
+            if is_servers or folders.begins_database(path, member.data):
+                continue
+            if is_owned or not (path in removed or is_scratch(volume, name)):
+                yield pb.FolderEntry(
+                    path=os.fsencode(name),
+                    fingerprint="" if path in removed else member.fingerprint(name),
+                    is_guessed=member.git == UNTRACKED and not is_owned,
+                )
 
     def _withholds(self, path: Path, status: os.stat_result) -> bool:
         """Whether the file, or the folder's content, is withheld as data. Records it if so."""

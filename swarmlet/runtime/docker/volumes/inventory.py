@@ -22,6 +22,7 @@ from swarmlet.api.networks import CONFIG_ONLY_DRIVER
 from swarmlet.rules.data.project_files import FOLDER_LABEL, RECORD, REMOTE_VOLUMES_MAX
 from swarmlet.rules.data.volumes import ANONYMOUS, is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.volumes.host_paths import HostPaths
 from swarmlet.runtime.docker.volumes.mount_table import read_mounts
 from swarmlet.runtime.docker.volumes.volume_files import (
     IMPORT_LABEL,
@@ -47,6 +48,7 @@ class Inventory:
         self._engine = engine
         self._current = pb.VolumeInventory(keeps_folders=os.geteuid() == 0)
         self._folders: dict[Path, Folder] = {}
+        self.paths = HostPaths()
         self._unwritten: set[str] = set()
         self._is_listed: asyncio.Event | None = None
         self._changed: Callable[[], None] = lambda: None
@@ -65,6 +67,7 @@ class Inventory:
         # The engine has no event for the host's mounts.
         inventory = await asyncio.to_thread(read_mounts)
         inventory.MergeFrom(self._current)
+        await self.paths.describe(inventory)
         return inventory
 
     async def refresh(self) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import json
 import posixpath
 import stat
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path, PurePosixPath
@@ -22,6 +22,7 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.tasktemplates import container_name
+from swarmlet.rules.data.folder_writes import has_data
 from swarmlet.rules.data.project_files import (
     DATA_LABEL,
     FILE_LABEL,
@@ -161,7 +162,7 @@ class ProjectFolders:
             await self._refresh_inventory()
 
     async def watch(self) -> None:
-        """Reports the first write to each folder or empty volume of a running task, until it is cancelled."""
+        """Reports the first write and data in running tasks' folders and empty volumes, until cancelled."""
         clock = asyncio.get_running_loop().time
         check_seconds = 0.0
         while True:
@@ -171,18 +172,33 @@ class ProjectFolders:
             }
             inventory = await self._inventory.current() if mounted else pb.VolumeInventory()
             began = clock()
-            for name in [
-                folder.name
-                for folder in inventory.folders
-                if not folder.is_written and folder.name in mounted
-            ]:
-                if (await asyncio.to_thread(self._inventory.folder(mounted[name]).report, name)).is_written:
-                    await self._refresh_inventory()
+            for last in inventory.folders:
+                if last.name in mounted and not has_data(last.writes):
+                    report = await asyncio.to_thread(
+                        self._inventory.folder(mounted[last.name]).report, last.name
+                    )
+                    if (report.is_written, report.writes) != (last.is_written, last.writes):
+                        await self._refresh_inventory()
             for name in mounted.keys() & inventory.empty:
                 with suppress(OSError):
                     if await asyncio.to_thread(has_entries, mounted[name]):
                         await self._refresh_inventory()
             check_seconds = clock() - began
+
+    async def check(self, checks: Iterable[pb.FolderCheck]) -> list[pb.ProjectFolder]:
+        """Returns what a deployment would find in those of the folders that exist. Raises SwarmletError."""
+        reports = []
+        for check in checks:
+            volume = await self._engine.find(APIClient.inspect_volume, check.name)
+            if volume is not None:
+                with suppress(OSError):
+                    folder = self._inventory.folder(Path(volume["Mountpoint"]))
+                    reports.append(await asyncio.to_thread(folder.check, check))
+        # Nothing else notices that a user has removed a folder's data.
+        reported = {folder.name: folder.writes for folder in (await self._inventory.current()).folders}
+        if any(reported.get(report.name, report.writes) != report.writes for report in reports):
+            await self._refresh_inventory()
+        return reports
 
     async def _refresh_inventory(self) -> None:
         # A volume plugin that hangs holds up the engine's list.

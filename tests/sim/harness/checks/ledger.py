@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from contextlib import aclosing
 from typing import Any
 
 from swarmlet.api import pb
@@ -99,10 +100,33 @@ class DatabaseEngine(VolumeEngine):
         description.volumes.shared_mounts.extend([SHARE] if self.has_share else [])
         description.volumes.empty.extend(name for name, copy in sorted(self.volumes.items()) if not copy.data)
         for name in sorted(self._folders & self.volumes.keys()):
-            description.volumes.folders.add(
-                name=name, is_written=bool(self.volumes[name].data), has_files=True
-            )
+            is_written = bool(self.volumes[name].data)
+            writes = pb.FOLDER_WRITES_NEW_DATA if is_written else None
+            description.volumes.folders.add(name=name, is_written=is_written, has_files=True, writes=writes)
+        filled_paths = self._filled(self.watched_paths)
+        description.volumes.checks_mounts = True
+        description.volumes.filled_paths.extend(filled_paths)
+        description.volumes.empty_paths.extend(
+            path for path in self.watched_paths if path not in filled_paths
+        )
         return description
+
+    async def volume_call(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        if call.HasField("check"):
+            yield pb.VolumeAnswer(checked=pb.CheckedMounts(filled_paths=self._filled(call.check.paths)))
+            return
+        async with aclosing(super().volume_call(call, inputs)) as answers:
+            async for answer in answers:
+                yield answer
+
+    def _filled(self, paths: Iterable[str]) -> list[str]:
+        return [path for path in paths if self._paths_around(path).get(path, Copy()).data]
+
+    def _paths_around(self, path: str) -> dict[str, Copy]:
+        """Returns the paths of the file system that has this one."""
+        return self.ledger.shared_paths if self.has_share and path.startswith(SHARE) else self.paths
 
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
@@ -125,8 +149,7 @@ class DatabaseEngine(VolumeEngine):
         container = task.spec.container_spec
         mount = _data_mount(task)
         if mount.source and mount.type == pb.MOUNT_TYPE_BIND:
-            is_shared = self.has_share and mount.source.startswith(SHARE)
-            paths = self.ledger.shared_paths if is_shared else self.paths
+            paths = self._paths_around(mount.source)
             return lambda: paths.setdefault(mount.source, Copy())
         if not mount.source and any(config.file.name == TARGET for config in container.configs):
             own = Copy()
