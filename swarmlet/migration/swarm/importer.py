@@ -20,6 +20,7 @@ from swarmlet.control.validation.import_guard import WAITS_FOR
 from swarmlet.migration.engine import Engine
 from swarmlet.migration.swarm import objects
 from swarmlet.migration.swarm.conflicts import conflicts
+from swarmlet.migration.swarm.ipv6_ports import keep_ipv6_closed
 from swarmlet.migration.swarm.plan import MigrationPlan, make_plan, role_constraints
 from swarmlet.migration.swarm.secrets import read_secrets
 from swarmlet.migration.swarm.source import DockerSwarm, attached_containers, hostname_of, read_swarm
@@ -58,6 +59,7 @@ def apply_plan(client: Client, plan: MigrationPlan, *, with_registry_auth: bool)
     for spec in plan.specs.services:
         if spec.name in plan.needs_constraint:
             _set_awaited_hosts(spec, plan.hosts[spec.name] - joined.keys())
+    keep_ipv6_closed(client, plan.specs.services, plan.modes_without_ipv6)
     errors = objects.create_missing(client, plan.specs, with_registry_auth=with_registry_auth)
     _show_waiting(plan, joined)
     warn(plan.changes, "WARNING: ")

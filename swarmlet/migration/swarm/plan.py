@@ -18,6 +18,7 @@ from swarmlet.api.taskstate import PERIOD_NS_MIN
 from swarmlet.control.validation.import_guard import DOCKER_NODE_LABEL, IMPORT_GUARD_LABEL, PIN
 from swarmlet.migration.engine import Json
 from swarmlet.migration.swarm import objects
+from swarmlet.migration.swarm.ipv6_ports import modes_without_ipv6
 from swarmlet.migration.swarm.secrets import why_unreadable
 from swarmlet.migration.swarm.source import STOPPED_LABEL, DockerSwarm, hostname_of, stopped_state
 from swarmlet.rules.data.storage import Storage, storages, unnamed_storages
@@ -49,6 +50,8 @@ class MigrationPlan:
     """The services with data that claims alone would not keep waiting."""
     running: set[str] = field(default_factory=set)
     """The services with data that Docker has started, and not stopped."""
+    modes_without_ipv6: set[pb.PublishMode.ValueType] = field(default_factory=set)
+    """The modes of the ports that Docker serves over IPv4 only."""
     changes: list[str] = field(default_factory=list)
     """What will be different, or is left out on purpose."""
     problems: list[objects.Refusal] = field(default_factory=list)
@@ -59,7 +62,7 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPl
 
     Raises CliError and InvalidArgument for objects that cannot be read.
     """
-    plan = MigrationPlan()
+    plan = MigrationPlan(modes_without_ipv6=modes_without_ipv6(swarm))
     specs = plan.specs
     specs.networks = [
         objects.network_spec(network) for network in swarm.networks if objects.is_made_by_users(network)

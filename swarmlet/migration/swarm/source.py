@@ -15,6 +15,7 @@ READER = "swarmlet-secret-reader"
 """The name of the temporary service that is given the secrets, and of its image."""
 STOPPED_LABEL = "swarmlet.moved"
 """On a Docker service that was scaled to 0 for the move: its replicas, and the host of each slot, as JSON."""
+DAEMON_FILE = "/etc/docker/daemon.json"
 
 
 @dataclass
@@ -29,6 +30,8 @@ class DockerSwarm:
     services: list[Json]
     tasks: list[Json]
     has_autolock: bool = False
+    has_userland_proxy: bool = True
+    """As on the manager."""
     image_volumes: dict[str, list[str]] = field(default_factory=dict)
     """The paths that images declare as volumes; only of the images that the manager has."""
 
@@ -95,6 +98,7 @@ def read_swarm(manager: Engine) -> DockerSwarm:
         secrets=manager.get("/secrets"),
         services=services,
         tasks=manager.get("/tasks"),
+        has_userland_proxy=_has_userland_proxy(manager),
         has_autolock=manager.get("/swarm")["Spec"].get("EncryptionConfig", {}).get("AutoLockManagers", False),
     )
 
@@ -138,6 +142,17 @@ def stop_service(manager: Engine, swarm: DockerSwarm, service_id: str) -> None:
     label = json.dumps({"Replicas": swarm.replicas_of(service), "Slots": swarm.slots_of(service)})
     labels = {**(spec.get("Labels") or {}), STOPPED_LABEL: label}
     manager.update("services", service, {**spec, "Labels": labels, "Mode": {"Replicated": {"Replicas": 0}}})
+
+
+def _has_userland_proxy(engine: Engine) -> bool:
+    """Whether the engine's file and flags leave its userland proxy on. Its API does not say."""
+    script = 'for pid in $(pidof dockerd); do cat "/proc/$pid/cmdline" || :; done'
+    if b"--userland-proxy=false" in engine.shell(script).split(b"\0"):
+        return False
+    # The engine accepts a file that has only white space.
+    with suppress(ValueError):
+        return (engine.read_file(DAEMON_FILE) or {}).get("userland-proxy") is not False
+    return True
 
 
 def _has_started(task: Json) -> bool:

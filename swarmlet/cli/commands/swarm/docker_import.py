@@ -21,6 +21,7 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with, failures_of
 from swarmlet.client.requests import warn
 from swarmlet.client.work import importing
+from swarmlet.migration.swarm.ipv6_ports import keep_ipv6_closed
 from swarmlet.migration.swarm.objects import (
     Specs,
     create_missing,
@@ -52,6 +53,8 @@ def recreate(client: Client, imported_specs: ImportedSpecs, *, with_registry_aut
     _check_data_path(client, imported_specs.data_path_addr)
     errors = failures_of(create_here, missing(imported_specs.config_networks, config_networks(client)))
     with importing(client) as recorded:
+        # The file does not say which engine wrote it, and most serve the routing mesh over IPv4 only.
+        keep_ipv6_closed(recorded, imported_specs.services, {pb.PUBLISH_MODE_INGRESS})
         fail_with(errors + create_missing(recorded, imported_specs, with_registry_auth=with_registry_auth))
 
 

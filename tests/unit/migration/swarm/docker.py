@@ -77,6 +77,7 @@ class Docker:
         self.swarm, self._changed = swarm, changed
         self.members = {node["Description"]["Hostname"] for node in swarm.nodes}
         self.files = {}
+        self.command_line = b"dockerd\0"
         self.answers = {}
         """The responses about images, volumes and containers, by host and path."""
         self.starts = []
@@ -139,7 +140,7 @@ class Docker:
             node.pop("ManagerStatus", None)
 
     def _shell(self, host, script):
-        return b"tmpfs\n"
+        return self.command_line if "cmdline" in script else b"tmpfs\n"
 
     def _read_file(self, host, path):
         return json.loads(self.files.get((host, path), "null"))

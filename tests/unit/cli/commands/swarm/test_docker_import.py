@@ -31,6 +31,14 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield found
 
 
+def test_import_publishes_the_routing_mesh_over_ipv4_only(cluster: Cluster) -> None:
+    assert cluster.run("swarm", "update", "--publish-ipv6", "on").exit_code == 0
+
+    output = cluster.run("swarm", "import", str(FILE)).output
+
+    assert not cluster.view.cluster().spec.publish_ipv6 and "--publish-ipv6 on" in output
+
+
 def test_import_recreates_networks_configs_and_services(cluster: Cluster) -> None:
     output = cluster.run("swarm", "import", str(FILE)).output
 
