@@ -14,7 +14,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.networks import PREDEFINED_LABEL
 from swarmlet.cli.commands.swarm.docker_import import read
 from swarmlet.client.errors import CliError
-from tests.builders import a_network, a_secret
+from tests.builders import a_cluster, a_network, a_secret
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.control.fakes import make_fixture
 
@@ -25,7 +25,11 @@ FILE = Path(__file__).with_name("dockerswarm.json")
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     found = Cluster(
         tmp_path / "s.sock",
-        make_fixture(a_secret("db_password"), a_network("host", labels={PREDEFINED_LABEL: "true"})),
+        make_fixture(
+            a_cluster(feature_level=FEATURE_LEVEL),
+            a_secret("db_password"),
+            a_network("host", labels={PREDEFINED_LABEL: "true"}),
+        ),
     )
     with served(found):
         yield found
