@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from swarmlet.api import pb
 from swarmlet.client.client import Client
 from swarmlet.client.requests import warn
-from swarmlet.migration.swarm import objects
 from swarmlet.migration.swarm.source import DockerSwarm
 
 _MESH_OVER_IPV6_SINCE = (29, 8)
@@ -38,10 +37,12 @@ def keep_ipv6_closed(
     setting, changes the ports in `specs` instead.
     """
     services = client.find(pb.Service)
+    existing_names = {service.spec.name for service in services}
     ports_by_service = {
         spec.name: ports
-        for spec in objects.missing(specs, services)
-        if (ports := [port for port in spec.endpoint_spec.ports if port.publish_mode in modes])
+        for spec in specs
+        if spec.name not in existing_names
+        and (ports := [port for port in spec.endpoint_spec.ports if port.publish_mode in modes])
     }
     if not ports_by_service or not client.get(pb.Cluster).spec.publish_ipv6:
         return
