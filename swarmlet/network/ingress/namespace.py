@@ -39,6 +39,11 @@ _CHAIN = "SWARMLET-INGRESS"
 _ISOLATING_CHAINS = ("DOCKER-ISOLATION-STAGE-1", "DOCKER-FORWARD")
 """The engine puts them in front at its start and for a new bridge. They would preempt `_host_mode_rules`."""
 _ENGINE_BRIDGES = ("docker0", "br-+")
+_ROUTED_FROM_OUTSIDE = (
+    f"-o {GATEWAY_BRIDGE} -m conntrack --ctorigdst 127.0.0.0/8 --ctdir ORIGINAL -j DROP",
+    f"! -i {GATEWAY_BRIDGE} -o {GATEWAY_BRIDGE} -m conntrack ! --ctstate DNAT,RELATED,ESTABLISHED -j DROP",
+)
+"""Engines before 28 let a neighbour that routes through this host reach host-mode ports on any address."""
 _NAMESPACES = Path("/run/netns")
 _SYSCTL = Path("/proc/sys/net/ipv4")
 _OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
@@ -171,7 +176,7 @@ class HostSide:
         if not has_iptables():
             return 0
         link = self._names.link
-        accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT", *_host_mode_rules()]
+        accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT", *_host_mode_rules(), *_ROUTED_FROM_OUTSIDE]
         # Oracle Cloud's images reject all packets to link-local addresses in OUTPUT. The match is by address:
         # there a translated packet still has the interface that was chosen for its former destination.
         output_rules = {

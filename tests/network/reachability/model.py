@@ -74,6 +74,10 @@ class Service:
     ports: tuple = ()
 
     @property
+    def has_overlay(self):
+        return bool(self.networks) or any(port.mode == "ingress" for port in self.ports)
+
+    @property
     def has_gateway(self):
         return bool(self.ports) or not self.networks or not all(net.is_internal for net in self.networks)
 
@@ -159,9 +163,9 @@ class Swarm:
         return DENIED
 
     def _at_loopback_from_outside(self, probe):
-        """A node discards such packets, unless the engine's rule for a port in host mode matches first."""
-        _, port = self._published_at(probe)
-        if not port or port.mode != "host" or probe.address.version != 4:
+        """A node discards such packets, unless the engine has the port on its default bridge."""
+        service, port = self._published_at(probe)
+        if not port or service.has_overlay or probe.address.version != 4:
             return DENIED
         # SECURITY.md names this fault of older engines.
         if port.host_ip and not self.is_engine_before_28:
@@ -176,10 +180,15 @@ class Swarm:
             return DENIED
         if probe.source == Endpoint(task.host) and service.has_gateway:
             return _answers([task], probe.port)
-        # Older engines also let a routed packet pass to the target of a port in host mode.
+        # Older engines also let a routed packet pass to the target of a port on their default bridge.
         targets = {(port.target, port.protocol) for port in service.ports if port.mode == "host"}
         is_routed = probe.source == OUTSIDE and not self.nodes[task.host].drops_outside
-        if self.is_engine_before_28 and is_routed and (probe.port, probe.protocol) in targets:
+        if (
+            self.is_engine_before_28
+            and not service.has_overlay
+            and is_routed
+            and (probe.port, probe.protocol) in targets
+        ):
             return _answers([task], probe.port)
         return DENIED
 
