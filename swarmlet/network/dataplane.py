@@ -25,7 +25,7 @@ from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.desired_overlays import vtep_of
-from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
+from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose, have_all_nodes_answered
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
 from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
@@ -286,7 +286,7 @@ class KernelDataplane:
             ports = merge_after_repair(ports, again) if self.repaired["published_port"] > repaired else again
         report = pb.NetworkReport()
         if examination.network_ids or not examination.service_id:
-            dropped_before, _ = await self._overlays.filter_status()
+            foreign_before, _ = await self._overlays.filter_status()
             report = await diagnose(
                 examination,
                 node_id=self._node_id,
@@ -299,8 +299,12 @@ class KernelDataplane:
                 ],
                 rng=self._rng,
             )
-            dropped, report.without_filter = await self._overlays.filter_status()
-            report.filtered_frames = max(dropped - dropped_before, 0)
+            foreign_frames, report.without_filter = await self._overlays.filter_status()
+            if table.overlay_filter:
+                report.filtered_frames = max(foreign_frames - foreign_before, 0)
+            report.filter_accepts_all_nodes = foreign_frames == foreign_before and have_all_nodes_answered(
+                report, table, self._node_id
+            )
         report.errors.extend(self.errors() if self._reconciler.table is not None else [NO_TABLE_ERROR])
         report.MergeFrom(ports)
         return report

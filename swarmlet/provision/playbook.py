@@ -20,6 +20,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.work import CommandRecord
 from swarmlet.provision import upgrade
+from swarmlet.provision.overlay_filter import turn_on_overlay_filter
 from swarmlet.provision.rolling import RollingRestart
 from swarmlet.rules.commands.records import is_begun
 
@@ -92,6 +93,7 @@ def finish(restart: RollingRestart, node_id: str, version: str) -> None:
     with _open_upgrade_record(restart, restart.client.get(pb.Node, node_id)) as record:
         record.begin([node_id], is_quiet=True)
         restart.finish(node_id, _Progress(), version)
+    turn_on_overlay_filter(restart.client, version)
 
 
 def _open_upgrade_record(restart: RollingRestart, node: pb.Node) -> CommandRecord:

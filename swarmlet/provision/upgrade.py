@@ -13,6 +13,7 @@ from swarmlet.client.errors import fail_with, failures_of
 from swarmlet.client.options import GlobalOptions
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.host import Host
+from swarmlet.provision.overlay_filter import turn_on_overlay_filter
 from swarmlet.provision.reinstall import reinstall_broken
 from swarmlet.provision.rolling import RollingRestart, unlock_notices
 from swarmlet.provision.versions import version_key
@@ -65,6 +66,7 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
             click.echo(f"{node.description.hostname} runs Swarmlet {new}.")
     if not hosts and not has_reinstalled:
         click.echo(f"Nothing to upgrade: the nodes have version {new}.")
+    turn_on_overlay_filter(client, new)
 
 
 def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], hint: str) -> None:

@@ -211,7 +211,9 @@ def initial_spec(
     options: pb.SwarmInitRequest, checks: AdmissionChecks, *, cert_expiry_min: timedelta = CERT_EXPIRY_MIN
 ) -> pb.ClusterSpec:
     """The cluster's spec: Docker's defaults, but a heartbeat of 1 s. Raises InvalidArgument."""
-    spec = pb.ClusterSpec(name=CLUSTER_NAME, publish_ipv6=True, overlay_filter=True)
+    spec = pb.ClusterSpec(
+        name=CLUSTER_NAME, publish_ipv6=True, overlay_filter=True, is_overlay_filter_set=True
+    )
     has_limit = options.HasField("task_history_limit")
     spec.orchestration.task_history_retention_limit = (
         options.task_history_limit if has_limit else TASK_HISTORY_LIMIT

@@ -145,6 +145,21 @@ async def diagnose(
     return report
 
 
+def have_all_nodes_answered(report: pb.NetworkReport, table: EndpointTable, node_id: str) -> bool:
+    """Whether every other node has answered one of the report's probes, in a packet without encryption."""
+    answered_targets = {
+        (probe.network_id, ip_address(probe.to_address)) for probe in report.probes if probe.answered
+    }
+    answering_ids = {
+        other_id
+        for network_id, addresses_by_node in _targets(table).items()
+        if network_id in table.networks and not networks.is_encrypted(table.networks[network_id])
+        for other_id, addresses in addresses_by_node.items()
+        if any((network_id, address) in answered_targets for address in addresses)
+    }
+    return node_id in table.nodes and table.nodes.keys() <= {node_id, *answering_ids}
+
+
 @asynccontextmanager
 async def _ingress_probe_sources(
     node_id: str, table: EndpointTable

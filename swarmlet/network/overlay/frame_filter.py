@@ -4,9 +4,10 @@
     forward   nor can its containers, whose packets would leave with the host's address
     input     nor to those of this node; and frames for its overlays must come from a node's address
 
-Only the last rule can be turned off, and only that one looks at the VXLAN id. A node does not know the ids of
-all networks, and a local sender can pass many frames as one packet (UDP_SEGMENT), of which rules see the
-first. The VXLAN devices of other programs send from the kernel and have other ids, so no rule affects them.
+Only the last rule can be turned off, and then it still counts. Only that one looks at the VXLAN id. A node
+does not know the ids of all networks, and a local sender can pass many frames as one packet (UDP_SEGMENT), of
+which rules see the first. The VXLAN devices of other programs send from the kernel and have other ids, so no
+rule affects them.
 
 The table is the same with both balancers. It changes with nodes and networks, and not with tasks.
 """
@@ -114,7 +115,7 @@ class FrameFilter:
         self.error = ""
         return min(repaired, 1)
 
-    def dropped(self) -> int:
+    def foreign_frames(self) -> int:
         """Returns how many frames came from addresses of no node since the table was created."""
         with suppress(FailedPrecondition):
             for entry in Nft().listed(f"list counter ip {self._name} from_outside") or ():
@@ -158,7 +159,7 @@ def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str],
     to_vxlan = f"udp dport {{ {', '.join(map(str, (*ports, ENCRYPTED_DATA_PATH_PORT)))} }}"
     drop_local = 'counter name "from_this_host" drop'
     from_bridges = [f'iifname "{prefix}*" jump container' for prefix in _BRIDGE_PREFIXES]
-    from_outside = f'ip saddr != @nodes {_VNI} @vnis counter name "from_outside" drop'
+    from_outside = f'ip saddr != @nodes {_VNI} @vnis counter name "from_outside"'
     chains = {
         "container": [
             *(f'iifname "{name}" return' for name in own_bridges),
@@ -175,7 +176,7 @@ def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str],
         ],
         # The responses of published ports come over the link to the ingress namespace.
         "passing": [*from_bridges, f'iifname "swi-*" {drop_local}'],
-        "arriving": [*from_bridges, *([from_outside] if senders.only_nodes else [])],
+        "arriving": [*from_bridges, f"{from_outside} drop" if senders.only_nodes else from_outside],
     }
     hooks = {
         # A packet has a user only in the namespace of its socket, so those of overlays have none here.

@@ -127,9 +127,9 @@ class Overlays:
             return await host.run(write)
 
     async def filter_status(self) -> tuple[int, str]:
-        """Returns the number of dropped frames from other hosts, and why there is no filter, if so."""
+        """Returns the number of frames from other hosts, and why there is no filter, if so."""
         host = await self._host_namespace()
-        return await host.run(self._filter.dropped), self._filter.error
+        return await host.run(self._filter.foreign_frames), self._filter.error
 
     async def sync(
         self,

@@ -2,7 +2,7 @@
 
 A relay serves only the addresses of nodes, but behind the engine's NAT a container has its node's address.
 Only this host can tell the two apart. It blocks the whole range, because it learns of a new relay only after
-that listens. The table exists only while relays may, and leaves out the ports that services publish.
+that listens. The table exists only while relays may, and leaves out the ports of the routing mesh.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class RelayFilter:
 
 
 def _blocked_ports(table: EndpointTable) -> Iterator[ElementKey]:
-    """Yields the ports that a relay may have, and no service publishes."""
+    """Yields the ports that a relay may have, and the routing mesh does not publish."""
     endpoints = (endpoint for service in table.publishing for endpoint in service.endpoints)
     task_addresses = (task_address for endpoint in endpoints for task_address in endpoint.addresses)
     # Relays continue above their range when that is full.

@@ -55,6 +55,7 @@ async def test_vxlan_from_tasks_and_programs_is_always_dropped_and_from_other_ho
     assert await scene.made.nodes["one"].overlays.filter_status() == (1, "")
     await scene.admit(only_nodes=False)
     assert [name for name, has_arrived in attempts().items() if has_arrived] == ["another host"]
+    assert await scene.made.nodes["one"].overlays.filter_status() == (1, "")
 
 
 async def test_the_filter_admits_a_joining_node_and_drops_its_former_address(scene: Scene) -> None:

@@ -87,7 +87,7 @@ election_timeout_flag = click.option(
 @click.option(
     "--overlay-filter",
     type=click.Choice(["on", "off"]),
-    help="Accept overlay traffic only from the nodes' addresses (on in new swarms)",
+    help="Accept overlay traffic only from the nodes' addresses (default on)",
 )
 @BoolFlag.option(
     "--pin-volumes", default=None, help="Keep the tasks of all services with their local volumes (true|false)"
@@ -157,6 +157,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **fl
         for switch in ("overlay_filter", "publish_ipv6"):
             if flags[switch] is not None:
                 setattr(spec, switch, flags[switch] == "on")
+        spec.is_overlay_filter_set |= flags["overlay_filter"] is not None
         if flags["image_cleanup"] is not None:
             spec.image_cleanup.disabled = flags["image_cleanup"] == "off"
         percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}
