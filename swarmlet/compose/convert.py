@@ -49,6 +49,8 @@ class Stack:
     """Further dependencies, which a deployment of only some services does not wait for."""
     optional_needs: Mapping[str, Set[str]] = field(default_factory=dict, kw_only=True)
     """For each service, the needs with `required: false`, whose failure does not hold it back."""
+    named_payloads: Set[tuple[str, str]] = field(default=frozenset(), kw_only=True)
+    """The kinds and names of the secrets and configs that have a `name` in the files."""
     completing: Set[str] = frozenset()
     """Services that others need to be complete: jobs, and services that run once."""
     builds: Mapping[str, dict[str, Any]] = field(default_factory=dict)
@@ -96,6 +98,7 @@ def convert(project: Project, stack: str) -> Stack:
         external_networks=external,
         secrets=_file_objects(project, "secrets", pb.SecretSpec),
         configs=_file_objects(project, "configs", pb.ConfigSpec),
+        named_payloads=named_payloads(project),
         services={
             name: _service_spec(project, name, must_complete=name in completing)
             for name in creation_order(project, needs)
@@ -115,6 +118,16 @@ def convert(project: Project, stack: str) -> Stack:
     )
     project.findings.check()
     return replace(converted_stack, dns_names=short_names(converted_stack.services.values()))
+
+
+def named_payloads(project: Project) -> set[tuple[str, str]]:
+    """Returns the kind and name of each secret and config to which the project gives a `name`."""
+    return {
+        (kind, declared["name"])
+        for kind in ("secret", "config")
+        for declared in project.section(f"{kind}s").values()
+        if declared.get("name")
+    }
 
 
 def awaited_to_complete(services: Mapping[str, Any]) -> set[str]:

@@ -16,6 +16,7 @@ from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
+from swarmlet.api.networks import is_encrypted
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.compose.convert import Stack
 from swarmlet.control.validation.import_guard import (
@@ -146,14 +147,15 @@ def make_plan(
     `remove` are the names of services. `force` overwrites data that was changed outside the stack.
     """
     conflicts = [
-        other_data_refusal(change.kind, change.spec.name, owner)
+        other_data_refusal(change.kind, change.spec.name, other_stack)
         for change in _payload_changes(stack, state)
-        if change.is_new_version and (owner := state.other_owners.get((change.kind, change.spec.name)))
+        if change.is_new_version
+        and (other_stack := state.sharing_stacks.get((change.kind, change.spec.name)))
     ]
     stack = replace(
         stack,
-        secrets=[spec for spec in stack.secrets if ("secret", spec.name) not in state.other_owners],
-        configs=[spec for spec in stack.configs if ("config", spec.name) not in state.other_owners],
+        secrets=[spec for spec in stack.secrets if ("secret", spec.name) not in state.sharing_stacks],
+        configs=[spec for spec in stack.configs if ("config", spec.name) not in state.sharing_stacks],
     )
     payloads = [*_payload_changes(stack, state)]
     ids = _lasting_ids(state, payloads)
@@ -168,7 +170,7 @@ def make_plan(
     removed = [state.services[name] for name in sorted(remove) if name in state.services]
     moves = plan_moves(state, specs, stack.needs, removed)
     keys, problems = check(stack, state, specs, removed, {route_name(move.route) for move in moves})
-    problems += conflicts
+    problems += [*conflicts, *_unprotected_networks(stack, state)]
     if not force:
         problems += _overwritten(payloads)
     left_out = {
@@ -354,6 +356,23 @@ def _is_abandoned(current: pb.Service, spec: pb.ServiceSpec) -> bool:
         mode.replicated.replicas or mode.replicated.stopped_replicas
     )
     return is_paused(current) and is_scaled_to_zero and spec.mode != mode
+
+
+def _unprotected_networks(stack: Stack, state: State) -> Iterator[str]:
+    """Yields an error for each existing network that is not internal or encrypted, as the file asks."""
+    for spec in stack.networks:
+        current = state.networks.get(spec.name)
+        if current is not None and (missing := _protections(spec) - _protections(current.spec)):
+            yield (
+                f"network {spec.name} is not {' or '.join(sorted(missing))}, and a network cannot be "
+                "changed: give it another `name` in the file, and its services move to a new one"
+            )
+
+
+def _protections(spec: pb.NetworkSpec) -> set[str]:
+    """Returns which of "internal" and "encrypted" the network is."""
+    settings = {"internal": spec.internal_only, "encrypted": is_encrypted(pb.Network(spec=spec))}
+    return {word for word, is_set in settings.items() if is_set}
 
 
 def _kept_networks(stack: Stack, state: State) -> Iterator[str]:

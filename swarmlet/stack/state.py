@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
-from swarmlet.control.validation.other_stacks import other_owner
+from swarmlet.control.validation.other_stacks import sharing_stack
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
 from swarmlet.stack.references import versions_of
@@ -47,8 +47,8 @@ class State:
     """The names of the services that others need to be complete, and whose last run has failed."""
     ended: Set[str] = frozenset()
     """The ids of the `users` whose tasks have all completed, or have failed for good."""
-    other_owners: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    """By kind and name, the other stack that owns and uses a secret or config which this one declares."""
+    sharing_stacks: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    """By kind and name, another stack that uses a secret or config which this one declares."""
 
 
 async def read_state(cluster: Cluster, stack: Stack) -> State:
@@ -90,12 +90,15 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
     }
 
     stored: dict[str, Mapping[str, pb.Secret | pb.Config]] = {"secret": secrets, "config": configs}
+    sharing_stacks = {
+        (kind, name): sharing_stack(
+            stored[kind][name].spec, stack.name, others, is_named=(kind, name) in stack.named_payloads
+        )
+        for kind, name in payloads
+        if name in stored[kind]
+    }
     return State(
-        other_owners={
-            (kind, name): owner
-            for kind, name in payloads
-            if name in stored[kind] and (owner := other_owner(stored[kind][name].spec, stack.name, others))
-        },
+        sharing_stacks={key: other_stack for key, other_stack in sharing_stacks.items() if other_stack},
         failed=await _failed(cluster, stack, services),
         ended=await _ended(cluster, stack, users),
         users=users,

@@ -19,6 +19,7 @@ from swarmlet.compose.convert import (
     awaited_to_complete,
     convert,
     drop_inherited_check,
+    named_payloads,
 )
 from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.project import Project, absolute
@@ -125,7 +126,8 @@ def translate(
         "configs": {**_used(project, "configs", rewritten), **mounts.packer.configs},
     }
     project = replace(project, content=content)
-    stack = convert(project, name)
+    # By now every secret and config has a name.
+    stack = replace(convert(project, name), named_payloads=named_payloads(application.project))
     for key, spec in stack.services.items():
         spec.name = service_name(name, key)
         complete_spec(project, key, spec, services[key])

@@ -24,7 +24,7 @@ from swarmlet.control.references import find_named
 from swarmlet.control.resources.service_admission import NewData, Scope, admit
 from swarmlet.control.resources.services import store_changed
 from swarmlet.control.validation.admission import AdmissionChecks
-from swarmlet.control.validation.other_stacks import other_data_refusal, other_owner
+from swarmlet.control.validation.other_stacks import other_data_refusal, sharing_stack
 from swarmlet.control.validation.secret_config_spec import (
     outside_stack,
     validate_content,
@@ -217,9 +217,11 @@ def _change(
     has_new_data = latest.spec.data != payload.spec.data
     if request.from_stack:
         stack = request.spec.labels.get(STACK_LABEL, "")
-        if owner := other_owner(payload.spec, stack, transaction.view.services):
+        # Only the client knows the file, and also refuses a `name` that looks like a default one.
+        is_named = not payload.spec.name.startswith(f"{stack}_")
+        if other_stack := sharing_stack(payload.spec, stack, transaction.view.services, is_named=is_named):
             if _content(latest) != _content(payload):
-                raise FailedPrecondition(other_data_refusal(table.kind, payload.spec.name, owner))
+                raise FailedPrecondition(other_data_refusal(table.kind, payload.spec.name, other_stack))
             return
         if has_new_data and payload.changed_outside_stack and not request.force:
             raise FailedPrecondition(outside_stack(table.kind, payload.spec.name, "changed"))

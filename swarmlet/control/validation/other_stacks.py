@@ -1,7 +1,7 @@
-"""Keeps a stack from replacing a secret or config that another stack owns and uses. Pure.
+"""Keeps a stack from replacing a secret or config that another stack uses. Pure.
 
 A file can give these objects a `name`. If it is deployed under two names, both stacks then declare the same
-object. It stays with the first, and for the second it is like an external one.
+object. While both use it, it is like an external one for each of them.
 """
 
 from __future__ import annotations
@@ -13,20 +13,26 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.routes.spec import password_secrets
 
 
-def other_owner(stored: pb.SecretSpec | pb.ConfigSpec, stack: str, services: Iterable[pb.Service]) -> str:
-    """Returns the stack, other than `stack`, that owns the object and still uses it; empty if none does."""
-    owner = stored.labels.get(STACK_LABEL, stack)
-    if owner == stack:
+def sharing_stack(
+    stored: pb.SecretSpec | pb.ConfigSpec, stack: str, services: Iterable[pb.Service], *, is_named: bool
+) -> str:
+    """Returns another stack whose use of the object keeps `stack` from changing it; empty if there is none.
+
+    Without a `name` in its file, an object that the stack has made is its own, whoever else uses it.
+    """
+    if not is_named and stored.labels.get(STACK_LABEL) == stack:
         return ""
-    specs = (service.spec for service in services if service.spec.labels.get(STACK_LABEL) == owner)
-    return owner if any(_uses(spec, stored) for spec in specs) else ""
+    users = {
+        service.spec.labels.get(STACK_LABEL, stack) for service in services if _uses(service.spec, stored)
+    }
+    return min(users - {stack}, default="")
 
 
-def other_data_refusal(kind: str, name: str, owner: str) -> str:
-    """Returns the error text for a stack that has other data for a secret or config of the stack `owner`."""
+def other_data_refusal(kind: str, name: str, other_stack: str) -> str:
+    """Returns the error text for a stack that has other data for a secret or config which is shared."""
     return (
-        f"{kind} {name} belongs to stack {owner}, which uses it with other data: give this stack's {kind} "
-        f"another name, or change it for both stacks with `swarmlet {kind} update {name} FILE`"
+        f"{kind} {name} is shared with stack {other_stack}, which uses it with other data: give this stack's "
+        f"{kind} another name, or change it for all stacks with `swarmlet {kind} update {name} FILE`"
     )
 
 

@@ -91,6 +91,25 @@ def test_changed_settings_of_an_existing_network_are_reported_as_not_applied(clu
     assert reported in changed
 
 
+@pytest.mark.parametrize("setting", ["internal: true", "driver_opts: {encrypted: ''}"])
+def test_a_protection_that_an_existing_network_lacks_fails_the_deployment_until_it_is_renamed(
+    cluster, setting
+):
+    text = "services: {web: {image: %s}}\nnetworks: {default: {%s}}\n"
+    deploy(cluster, text % ("a", ""))
+    before = cluster.versions()
+
+    refused = cluster.run("stack", "deploy", "--detach", "-c", "-", "shop", input=text % ("b", setting))
+
+    assert (refused.exit_code, cluster.versions()) == (1, before)
+    assert "network shop_default is not " in refused.stderr and "another `name`" in refused.stderr
+    for _ in range(2):
+        deploy(cluster, text % ("b", f"{setting}, name: safe"))
+    (attachment,) = cluster.service("shop_web").spec.task_template.networks
+    assert attachment.target == cluster.view.networks.by_name("safe").id
+    assert "keeps its settings" in deploy(cluster, text % ("b", "name: safe"))
+
+
 def test_the_output_of_stack_config_can_be_deployed(cluster: Cluster) -> None:
     text = 'services: {db: {image: a, healthcheck: {test: "pg_isready -U $$PGUSER"}}}'
 
