@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import deepcopy
 from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
@@ -47,7 +48,8 @@ def parse_removed(text: str) -> pb.Route:
 def update_routes(endpoint: pb.EndpointSpec, added: Iterable[pb.Route], removed: Iterable[pb.Route]) -> None:
     """Adds and removes routes.
 
-    An added route replaces the one with its name and path. Raises CliError for one that is not there.
+    An added route replaces the one with its name and path, but keeps the access rules that it does not name,
+    unless that one is removed too. Raises CliError for a removed route that is not there.
     """
     before = {route_name(route): route for route in endpoint.routes}
     routes = dict(before)
@@ -58,9 +60,22 @@ def update_routes(endpoint: pb.EndpointSpec, added: Iterable[pb.Route], removed:
             existing = ", ".join(map(route_text, endpoint.routes)) or "none"
             raise CliError(f"the service has no route {named}; it has {existing}")
         routes.pop(route_name(route), None)
-    routes.update((route_name(route), route) for route in added)
+    routes |= {route_name(route): _with_access_rules(route, routes.get(route_name(route))) for route in added}
     del endpoint.routes[:]
     endpoint.routes.extend(in_order(routes.values()))
+
+
+def _with_access_rules(route: pb.Route, replaced: pb.Route | None) -> pb.Route:
+    """Returns a copy of the route with each kind of access rule that only the replaced route has."""
+    guarded = deepcopy(route)
+    options = (replaced or pb.Route()).options
+    if options.allow and not route.options.allow:
+        guarded.options.allow[:] = options.allow
+    if options.basic_auth and not route.options.basic_auth:
+        guarded.options.basic_auth = options.basic_auth
+    if options.HasField("forward_auth") and not route.options.HasField("forward_auth"):
+        guarded.options.forward_auth.CopyFrom(options.forward_auth)
+    return guarded
 
 
 def update_proxies(config: pb.RouterConfig, added: Iterable[str], removed: Iterable[str]) -> None:

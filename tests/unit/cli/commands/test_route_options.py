@@ -249,3 +249,28 @@ def test_a_login_service_with_a_dependency_is_deployed_before_the_services_that_
     ]
 
     assert _postponed(changes, (), ()) == {"login": ["db"], "app": ["login"]}
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        (
+            ["--route-add=a.test:81,sticky"],
+            ["basic-auth=users", "forward-auth=login:90", "allow=10.0.0.0/8", "sticky"],
+        ),
+        (
+            ["--route-add=a.test:80,allow=192.0.2.1"],
+            ["basic-auth=users", "forward-auth=login:90", "allow=192.0.2.1/32"],
+        ),
+        (["--route-add=a.test:80", "--route-rm=a.test"], []),
+    ],
+)
+def test_an_added_route_keeps_the_access_rules_that_it_does_not_name(cluster, flags, expected):
+    create(cluster, "login", "--route=login.test:90")
+    create(
+        cluster, "web", "--route=a.test:80,allow=10.0.0.0/8,basic-auth=users,forward-auth=login:90,header=A:b"
+    )
+
+    assert update(cluster, "web", *flags).exit_code == 0
+
+    assert option_texts(cluster.service("web").spec.endpoint_spec.routes[0]) == expected
