@@ -14,6 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli.commands.compose.commits import check_commit
+from swarmlet.cli.commands.compose.ignored_override import check_ignored_override
 from swarmlet.cli.commands.compose.other_checkouts import other_checkouts
 from swarmlet.cli.commands.compose.owners import ask_for_owners, warn_of_unowned
 from swarmlet.cli.commands.compose.project import warnings_of
@@ -59,7 +60,7 @@ def deploy_project(
     origin, selected = application.origin, application.project.section("services")
     names = [source.name for source in origin.sources]
     click.echo(one_line(f"Reading {', '.join(names)}"), err=True)
-    if origin.has_implicit_override:
+    if origin.implicit_override:
         remedy = f'If it is for development, use "-f {names[0]}". Otherwise name both files with -f'
         attention.add([Notice(f"{names[1]} is deployed too", remedy, is_destructive=True)])
     try:
@@ -87,6 +88,7 @@ def deploy_project(
     asks = not up_flags["dry_run"]
     stack = replace(translation.stack, resolutions={}) if up_flags["pull"] else translation.stack
     stack = with_only(stack, keys) if keys and up_flags["no_deps"] else stack
+    check_ignored_override(origin, stack, services)
     lost = lost_variables(client, application, stack.services, services)
     _refuse_emptied(lost)
     attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])

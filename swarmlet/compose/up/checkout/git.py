@@ -120,6 +120,15 @@ def find_checkout(folder: Path, project: Path) -> Checkout | None:
     return Checkout(folder, files, frozenset(parent for file in files for parent in file.parents))
 
 
+def is_ignored(file: Path) -> bool:
+    """Whether git ignores the file; False if git cannot say."""
+    with suppress(GitFailed):
+        return repository_of(file.parent) is not None and bool(
+            _git(file.parent, "check-ignore", "--", file.name)
+        )
+    return False
+
+
 def head_commit(folder: Path) -> str:
     """Returns the commit that is checked out; empty if git cannot say, or tracks nothing in the folder."""
     with suppress(GitFailed, OSError):

@@ -48,7 +48,8 @@ class Origin:
     """The variables of the environment and of the project's env files."""
     profiles: Sequence[str]
     findings: Diagnostics
-    has_implicit_override: bool = False
+    implicit_override: Path | None = None
+    """The override file, if it was found beside the Compose file and not named."""
     overridden_name: str = ""
     """The name that the files or the folder give the project, if the user has given it another."""
     is_named_after_folder: bool = False
@@ -100,7 +101,7 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
         variables,
         profiles,
         findings,
-        has_implicit_override=is_implicit and len(paths) > 1,
+        implicit_override=paths[1] if is_implicit and len(paths) > 1 else None,
         overridden_name=default_name if default_name != name else "",
         is_named_after_folder=not (requested_name or written),
     )
