@@ -13,6 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.backups.databases.data_files import directory_in
 from swarmlet.backups.databases.databases import can_load, dump_command
+from swarmlet.backups.databases.default_method import backup_policy
 from swarmlet.backups.restic.layout import DUMP, VOLUME, format_time, newest
 from swarmlet.control.resources.volumes import key_of
 from swarmlet.rules.data.backup_coverage import mounted_volumes, saved_volumes
@@ -119,11 +120,11 @@ def keys_in_dump(
     also holds while that service's backups are turned off. It always stands for a known database's directory.
     """
     keys = written_keys(view, service)
-    if len(keys) == 1 and can_load(service.spec.backup):
+    if len(keys) == 1 and can_load(backup_policy(service.spec)):
         return keys
     saved_apart = saved_as_files(other for other in view.services if other.id != service.id)
     uncertain = {key.name for key in keys if len(keys) > 1 and directory_in(service.spec, key.name) is None}
-    if can_load(service.spec.backup):
+    if can_load(backup_policy(service.spec)):
         saved_apart &= uncertain
     for name, volume in {
         (s.service, s.volume) for s in snapshots if s.kind == VOLUME and s.volume in uncertain
@@ -240,5 +241,5 @@ def is_dump_of(view: Tables, snapshot: pb.BackupSnapshot, service: pb.Service) -
     namesake = view.services.by_name(snapshot.service)
     if namesake is not None and (namesake.id == service.id or dumped_volumes(namesake) == snapshot.volume):
         return namesake.id == service.id
-    makes_dumps = bool(dump_command(service.spec.backup))
+    makes_dumps = bool(dump_command(backup_policy(service.spec)))
     return makes_dumps and bool(snapshot.volume) and snapshot.volume == dumped_volumes(service)

@@ -1,7 +1,7 @@
 """Loads a dump into new volumes: starts a service's program on them, and pipes the dump into a command there.
 
-The program runs as a one-off task without the service's networks and ports. So no client reaches a database
-that is half loaded, and a command that names the service does not reach the one that is in use.
+The program runs as a one-off task without a network. So no client reaches a database that is half loaded,
+and its commands reach neither the server that is in use nor that server's archive.
 A status of 0 is not enough: the dump must be whole, the data has to be in the new volumes, and a database
 must have the dump's rows.
 A restore, a restore into another volume and a rehearsal differ only in the service and volumes they give it.
@@ -33,6 +33,7 @@ from swarmlet.backups.databases.databases import (
     in_shell,
     reported_warnings,
 )
+from swarmlet.backups.databases.default_method import backup_policy
 from swarmlet.backups.databases.dump_formats import DumpReader
 from swarmlet.backups.databases.dump_text import DumpContents, leading_comments
 from swarmlet.backups.restore.dump_sources import DumpSource
@@ -57,6 +58,7 @@ ACCOUNTS_TIMEOUT_SECONDS = 30.0
 """For the running server, which may be in any state when somebody restores it."""
 STOP_GRACE_PERIOD_NS = 60 * 10**9
 OUTPUT_BYTES_MAX = 1000
+_NO_NETWORK = "none"
 _UNREAD_STATUS = 213
 # The input ends only once its source has succeeded. pg_restore does not wait for that.
 _RUN_AND_EXPECT_EOF = f'"$@" || exit; if IFS= read -r rest || [ -n "$rest" ]; then exit {_UNREAD_STATUS}; fi'
@@ -116,7 +118,7 @@ class DumpLoader:
         """Loads the dump into the new volumes, and verifies the result. Raises FailedPrecondition."""
         database = DATABASES.get(self.policy.database)
         self._reader = DumpReader(await self.dump.head())
-        target = self.policy.database or self.service.spec.backup.database
+        target = self.policy.database or backup_policy(self.service.spec).database
         self._reader.check_head(target, is_loaded_by_command=database is None)
         if database is None:
             return await self._with_program_running(self._load_by_command())
@@ -361,7 +363,7 @@ class DumpLoader:
         if self._reader.needs_other_command(self.policy.restore_command):
             return self._reader.advice
         load = f'load it with "swarmlet volume restore --file FILE {self.target}"'
-        if self.policy != self.service.spec.backup:
+        if self.policy != backup_policy(self.service.spec):
             load += f" and --database {self.policy.database}" if self.policy.database else " and --command"
         if self.policy.database:
             other = "For the dump of another command, give --command with the one that reads it"
@@ -416,7 +418,9 @@ def _loading_task(
     # The replica may have the node's only GPU.
     task.spec.resources.ClearField("reservations")
     task.spec.placement.pin_volumes = False
+    # Without any network, the engine's bridge would still lead out, as to the archive of the server in use.
     del task.spec.networks[:]
+    task.spec.networks.add(target=(view.networks.by_name(_NO_NETWORK) or pb.Network(id=_NO_NETWORK)).id)
     task.spec.log_driver.CopyFrom(pb.Driver(name="none"))
     container = task.spec.container_spec
     container.stop_grace_period_ns = STOP_GRACE_PERIOD_NS

@@ -9,6 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
 from swarmlet.backups.databases.databases import DATABASES, can_load
+from swarmlet.backups.databases.default_method import backup_policy
 from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES, format_time, newest
 from swarmlet.backups.snapshots import (
     is_dump_of,
@@ -110,7 +111,7 @@ def plan_restore(
         if service is None:
             raise NotFound(f"service {snapshot.service} was removed: deploy it, so that it can load its dump")
         name = service.spec.name
-        if not can_load(service.spec.backup):
+        if not can_load(backup_policy(service.spec)):
             flags = "--backup-restore-command COMMAND"
             if not service.spec.backup.command:
                 flags = "--backup-cron SCHEDULE --backup-database KIND"
@@ -126,7 +127,7 @@ def plan_restore(
     is_per_node = bool(snapshot.node or origin) or had_copies or _has_copies(view, service, key, snapshot)
     is_claimed = claim_of(view, key) is not None or not is_per_node
     _check_node_is_known(key, node, is_claimed=is_claimed)
-    policy = (service or pb.Service()).spec.backup
+    policy = backup_policy((service or pb.Service()).spec)
     node = node or _choose_node(view, keys)
     warnings = list(other_backups(view, snapshot, keys, snapshots))
     warnings += _dump_of_another_node(snapshot, key, view.hostname(node.id), origin, snapshots)
@@ -401,7 +402,7 @@ def _check_not_original(
 
 def _loading_service(key: VolumeKey, writers: list[pb.Service]) -> pb.Service:
     """Returns the writer of the volume that loads the dump. Raises FailedPrecondition if ambiguous."""
-    loaders = [service for service in writers if can_load(service.spec.backup)] or writers
+    loaders = [service for service in writers if can_load(backup_policy(service.spec))] or writers
     if len(loaders) > 1:
         names = ", ".join(sorted(service.spec.name for service in loaders))
         raise FailedPrecondition(
@@ -419,7 +420,11 @@ def _loading_policy(
         requested_policy.restore_command or requested_policy.database not in DATABASES
     ):
         raise InvalidArgument(f"give either --command, or --database with one of {', '.join(DATABASES)}")
-    policies = (requested_policy, service.spec.backup, (source_service or pb.Service()).spec.backup)
+    policies = (
+        requested_policy,
+        backup_policy(service.spec),
+        backup_policy((source_service or pb.Service()).spec),
+    )
     policy = next(filter(can_load, policies), None)
     if policy is None:
         raise FailedPrecondition(

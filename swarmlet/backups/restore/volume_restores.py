@@ -21,6 +21,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired, is_occupying, is_running
 from swarmlet.backups.databases.data_files import directory_in, families_with, file_patterns
 from swarmlet.backups.databases.databases import DATABASES, can_load
+from swarmlet.backups.databases.default_method import backup_policy
 from swarmlet.backups.jobs import REHEARSAL
 from swarmlet.backups.repository import Restic
 from swarmlet.backups.restic.layout import DUMP, SCRATCH_SUFFIX, VOLUME, volume_path
@@ -232,7 +233,11 @@ class Restores:
             return
         loader_id = plan.service.id if plan.service else ""
         for service in writers_of(view, plan.keys[0]):
-            policy = plan.policy if service.id == loader_id and can_load(plan.policy) else service.spec.backup
+            policy = (
+                plan.policy
+                if service.id == loader_id and can_load(plan.policy)
+                else backup_policy(service.spec)
+            )
             if service.id not in result.service_ids or policy.database not in DATABASES:
                 continue
             if reason := await until_database_answers(

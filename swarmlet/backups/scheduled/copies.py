@@ -11,6 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.backups.databases.databases import dump_command
+from swarmlet.backups.databases.default_method import backup_policy
 from swarmlet.control.agents import TransientError
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.data.service_data import DataKind, makes_dump, service_data
@@ -94,7 +95,7 @@ def is_in_transition(view: Tables, service: pb.Service, now: datetime) -> bool:
     claims = (claim_of(view, copy.key) for copy in copies_of(view, service, now))
     if any(claim is not None and is_moving(claim) for claim in claims):
         return True
-    if not dump_command(service.spec.backup) or dump_task(view, service) is not None:
+    if not dump_command(backup_policy(service.spec)) or dump_task(view, service) is not None:
         return False
     return any(
         is_desired_up(task) and not is_running(task) and (task.node_id or not task.status.err)

@@ -14,6 +14,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.backups.databases.databases import dump_command
+from swarmlet.backups.databases.default_method import is_dumped_by_default
 from swarmlet.backups.repository import Restic
 from swarmlet.backups.restic.layout import DUMP, VOLUME
 from swarmlet.backups.snapshots import dumped_volumes, snapshots_of
@@ -96,13 +97,13 @@ def _recall(
         return
     service_snapshots = snapshots_of(tx.view, snapshots, service.spec.name)
     volumes = saved_volumes(service)
-    if dump_command(service.spec.backup):
-        # The dump of an earlier service with this name, but other volumes, is of other data.
-        dumps = [
-            snapshot
-            for snapshot in service_snapshots
-            if snapshot.kind == DUMP and snapshot.volume in ("", dumped_volumes(service))
-        ]
+    # The dump of an earlier service with this name, but other volumes, is of other data.
+    dumps = [
+        snapshot
+        for snapshot in service_snapshots
+        if snapshot.kind == DUMP and snapshot.volume in ("", dumped_volumes(service))
+    ]
+    if dump_command(service.spec.backup) or (dumps and is_dumped_by_default(service.spec)):
         newest = dumps[-1:]
     else:
         of_files = (

@@ -11,8 +11,14 @@ from typing import Any, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound
-from swarmlet.api.taskstate import is_desired_up
+from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.backups.databases.databases import dump_command, in_shell
+from swarmlet.backups.databases.default_method import (
+    STOP_ADVICE,
+    backup_policy,
+    is_dumped_by_default,
+    why_no_default_dump,
+)
 from swarmlet.backups.jobs import DEFAULT_RETENTION
 from swarmlet.backups.repository import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
 from swarmlet.backups.restic import frames, layout
@@ -26,6 +32,7 @@ from swarmlet.backups.scheduled.copies import (
     is_in_transition,
     unread_data,
 )
+from swarmlet.backups.scheduled.retention import outdated_files
 from swarmlet.backups.scheduled.stopping import stop_service
 from swarmlet.backups.snapshots import choose_snapshot, dumped_volumes, is_dump_of, keys_in_dump, written_keys
 from swarmlet.backups.state import credentials_of, repository_of
@@ -46,6 +53,8 @@ TRANSITION_SECONDS_MAX = 120.0
 """How long a backup waits for a move, or for a task to start. All other backups wait behind it."""
 CHECKED_SHARE = "5%"
 """The random share of the data that a check reads. The repository's structure is checked completely."""
+_COMMAND_FAILED = 1
+"""The status of restic after most errors, also if the command that it reads from has failed."""
 _MOVE_ADVICE = (
     '. That does not move the data: restore a dump afterwards, or use "swarmlet volume export" first'
 )
@@ -90,26 +99,31 @@ class Operations:
         """
         await self._until_settled(service)
         misplaced = await self._restores.misplaced_data(service)
+        why_not_dumped = why_no_default_dump(service.spec) if self._has_server(service) else ""
         # What can be saved is still worth having.
         outcome = await self._back_up_data(service, waiting_since, deadline, saved)
         if misplaced:
             raise FailedPrecondition(f"it could not be restored: {misplaced[0]}{_MOVE_ADVICE}")
+        if why_not_dumped:
+            raise FailedPrecondition(
+                f"its files were copied while the database ran, and may be unusable. It is not dumped, "
+                f"because {why_not_dumped}. To stop it during its backups, {STOP_ADVICE}"
+            )
         return outcome
 
     async def rehearse(self, service: pb.Service) -> Outcome:
         """Restores into scratch volumes what a restore of the service's volumes would take."""
         name = service.spec.name
-        policy = service.spec.backup
         all_snapshots = await self._restic.snapshots("--host", require_cluster(self._view).id)
         copies = copies_of(self._view, service, self._now())
-        if dump_command(policy):
+        if dump_command(service.spec.backup):
             keys = keys_in_dump(self._view, service, all_snapshots) or written_keys(self._view, service)
             copies = [copy for copy in copies if copy.key in keys][:1]
         elif misplaced := await self._restores.misplaced_data(service):
             raise FailedPrecondition(misplaced[0])
         if not copies:
             raise FailedPrecondition(f"{name} has no named local volume that its dump could be loaded into")
-        size_bytes, caveat = 0, ""
+        size_bytes, caveat, loaded_dump = 0, "", None
         for copy in copies:
             home = self._view.nodes.get(copy.node_id)
             if home is not None:
@@ -117,10 +131,11 @@ class Operations:
             for snapshot in _snapshots_to_test(self._view, service, copy, all_snapshots):
                 loaded = await self._restores.rehearse(snapshot, copy.key, home, all_snapshots)
                 size_bytes += snapshot.size_bytes
-        if not policy.database:
+                loaded_dump = loaded if snapshot.kind == layout.DUMP else loaded_dump
+        if loaded_dump is None or not backup_policy(service.spec).database:
             return Outcome(size_bytes, summary=caveat)
-        summary = f"tables: {loaded.tables}, rows: {loaded.rows}"
-        if not loaded.rows:
+        summary = f"tables: {loaded_dump.tables}, rows: {loaded_dump.rows}"
+        if not loaded_dump.rows:
             raise FailedPrecondition(f"the newest dump holds no data ({summary})")
         return Outcome(size_bytes, summary=f"{summary}; {caveat}" if caveat else summary)
 
@@ -129,12 +144,12 @@ class Operations:
     ) -> Outcome:
         """Backs up the service's dump, or else its volumes, for which its policy may stop it first."""
         if dump_command(service.spec.backup):
-            try:
-                return await self._back_up_dump(service)
-            except _TaskReplaced:
-                await self._until_settled(service)
-                return await self._back_up_dump(service)
+            return await self._back_up_dump(service)
         copies = copies_of(self._view, service, self._now())
+        volumes = sorted({copy.key.name for copy in copies})[:VOLUMES_SHOWN_MAX]
+        is_dumped = is_dumped_by_default(service.spec) and self._has_server(service)
+        if is_dumped:
+            copies = [copy for copy in copies if copy.key not in written_keys(self._view, service)]
         if service.spec.backup.stop:
             for copy in copies:
                 check_readable(self._view, copy)
@@ -158,9 +173,12 @@ class Operations:
             except FailedPrecondition as error:
                 # The backups of the other volumes and nodes are still worth having.
                 errors.append(error)
+        if is_dumped:
+            # Last, because the service's name stands for its newest backup.
+            size_bytes += (await self._back_up_dump(service)).size_bytes
         if errors:
             raise errors[0]
-        return Outcome(size_bytes, sorted({copy.key.name for copy in copies})[:VOLUMES_SHOWN_MAX])
+        return Outcome(size_bytes, volumes)
 
     async def back_up_state(self) -> Outcome:
         """Saves the swarm's encrypted state as a snapshot."""
@@ -178,8 +196,18 @@ class Operations:
 
     async def prune(self) -> Outcome:
         """Deletes the snapshots that the retention no longer covers; never another swarm's."""
-        keep = repository_of(self._view).keep.ListFields() or DEFAULT_RETENTION.ListFields()
-        options = [f"--keep-{field.name}={count}" for field, count in keep]
+        keep = repository_of(self._view).keep
+        keep = keep if keep.ListFields() else DEFAULT_RETENTION
+        if databases := [service for service in self._view.services if is_dumped_by_default(service.spec)]:
+            snapshots = await self._restic.snapshots("--host", require_cluster(self._view).id)
+            outdated_ids = [
+                snapshot_id
+                for service in databases
+                for snapshot_id in outdated_files(self._view, service, snapshots, keep)
+            ]
+            if outdated_ids:
+                await self._run(["forget", "--quiet", *outdated_ids])
+        options = [f"--keep-{field.name}={count}" for field, count in keep.ListFields()]
         await self._run(["forget", "--quiet", "--prune", *self._grouping_flags(), *options])
         return Outcome()
 
@@ -187,6 +215,12 @@ class Operations:
         """Verifies the repository's structure and a sample of its data."""
         await self._run(["check", "--quiet", f"--read-data-subset={CHECKED_SHARE}"])
         return Outcome()
+
+    def _has_server(self, service: pb.Service) -> bool:
+        """Whether a task of the service runs, or is about to."""
+        return any(
+            is_desired_up(task) or is_running(task) for task in self._view.tasks.find("service", service.id)
+        )
 
     async def _until_settled(self, service: pb.Service) -> None:
         """Waits, for a limited time, until no volume move or task start blocks the service's backup."""
@@ -208,13 +242,21 @@ class Operations:
         return await self._save(tags, [path], node_id=copy.node_id, mounts=[mount])
 
     async def _back_up_dump(self, service: pb.Service) -> Outcome:
+        """Saves the service's dump; once more if its task is replaced meanwhile."""
+        try:
+            return await self._save_dump(service)
+        except _TaskReplaced:
+            await self._until_settled(service)
+            return await self._save_dump(service)
+
+    async def _save_dump(self, service: pb.Service) -> Outcome:
         name = service.spec.name
         task = dump_task(self._view, service)
         if task is None:
             raise TransientError(
                 f"no task of {name} is running on its data, so its backup command cannot run"
             )
-        command = pb.ExecSpec(command=in_shell(dump_command(service.spec.backup)))
+        command = pb.ExecSpec(command=in_shell(dump_command(backup_policy(service.spec))))
         pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
         unread = unread_data(self._view, service, task, self._now())[:VOLUMES_SHOWN_MAX]
         # Another node stands in while the first is down. Its dumps must not displace those of the first.
@@ -230,6 +272,10 @@ class Operations:
         except ResticError as error:
             current = self._view.tasks.get(task.id)
             if current is not None and is_desired_up(current):
+                if is_dumped_by_default(service.spec) and error.exit_code == _COMMAND_FAILED:
+                    raise FailedPrecondition(
+                        f"{error.message}\nIf {name} cannot be dumped, back up its files: {STOP_ADVICE}"
+                    ) from error
                 raise
             raise _TaskReplaced(f"{name} was stopped during its backup command") from error
         return Outcome(

@@ -15,6 +15,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
 from swarmlet.api.jobs import next_run
+from swarmlet.backups.databases.default_method import backup_policy
 from swarmlet.backups.jobs import (
     CHECK,
     PRUNE,
@@ -248,7 +249,7 @@ def _record_outcome(
                 outcome.message,
                 spec.task_template.container_spec,
                 scripts=[spec.backup.command, spec.backup.restore_command],
-                names=[spec.name, spec.backup.database],
+                names=[spec.name, backup_policy(spec).database],
             )
             status.error = error[:ERROR_LENGTH_MAX]
             is_locked = isinstance(outcome, ResticError) and outcome.exit_code == LOCKED
@@ -266,7 +267,7 @@ def _record_outcome(
             status.due_at.FromDatetime(next_run(job.schedule, now))
     if job.is_rehearsal:
         return
-    if (tx.view.services.get(key) or pb.Service()).spec.backup.database:
+    if backup_policy((tx.view.services.get(key) or pb.Service()).spec).database:
         with editing_status(tx, key + REHEARSAL) as status:
             # A time further ahead is from a leader whose clock was wrong.
             if not now < status.next_run.ToDatetime(UTC) <= now + REHEARSAL_PERIOD:

@@ -201,13 +201,14 @@ def _service_or_empty(client: Client, service_id: str) -> pb.Service:
 
 
 def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
+    from swarmlet.backups.databases.default_method import backup_policy
     from swarmlet.cli.output.pretty import ago
     from swarmlet.rules.data.backup_coverage import added_volumes
 
     status, at = job.status, datetime.now(UTC)
     method, restored, state, error = "", "", job.state(at), status.error
     if service is not None:
-        policy, rehearsal = service.spec.backup, service.rehearsal_status
+        policy, rehearsal = backup_policy(service.spec), service.rehearsal_status
         method = policy.database or ("command" if policy.command else "stop" if policy.stop else "live")
         restored = ago(rehearsal.last_success, at) if rehearsal.HasField("last_success") else "never"
         if restored == "never" and 0 < status.last_success.seconds < service.created_at.seconds:

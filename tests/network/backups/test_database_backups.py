@@ -110,7 +110,9 @@ def site(tmp_path_factory):
 
 
 @contextmanager
-def deployed(site, name, *flags, target="", root="MYSQL_ROOT_PASSWORD_FILE=/run/secrets/password"):
+def deployed(
+    site, name, *flags, target="", has_method=True, root="MYSQL_ROOT_PASSWORD_FILE=/run/secrets/password"
+):
     lab, image = site.lab, databases.image(name)
     file = site.garage.directory / f"{image.kind}.tar"
     try:
@@ -140,7 +142,8 @@ def deployed(site, name, *flags, target="", root="MYSQL_ROOT_PASSWORD_FILE=/run/
             *("--secret", "password", "--config", "source=init,target=/docker-entrypoint-initdb.d/init.sql"),
             *(f"--env={variable}" for variable in variables),
             *("--pin-volumes", "--mount", f"source=data,target={target or image.volume}"),
-            *(*YEARLY, "--backup-database", image.kind, *flags, f"swarmlet.invalid/{name}:1"),
+            *(["--backup-database", image.kind] if has_method else []),
+            *(*YEARLY, *flags, f"swarmlet.invalid/{name}:1"),
         )
         database.wait_until_ready()
         database.fill()
@@ -243,6 +246,26 @@ def test_the_application_database_is_restored_despite_a_random_root_password(sit
         db.restore()
 
         assert db.sql("SELECT COUNT(*) FROM orders") == "500"
+
+
+@pytest.mark.parametrize("name", ["postgres", "mariadb", "mysql"])
+def test_a_database_without_a_method_is_dumped_and_loaded_without_a_network(site, name):
+    # The image runs this in each new data directory. Only the server in use has a second interface.
+    script = 'echo "interfaces: $(ls /sys/class/net | xargs)" >"${PGDATA:-$DATA}/interfaces"'
+    site.lab.swarmlet("config", "create", f"probe-{name}", "-", stdin=script)
+    probe = ("--config", f"source=probe-{name},target=/docker-entrypoint-initdb.d/probe.sh")
+    show = ("service", "exec", "db", "sh", "-c", 'cat "${PGDATA:-$DATA}/interfaces"')
+    with deployed(site, name, *probe, has_method=False) as database:
+        assert "eth0" in database.run(*show)
+        site.back_up("db")
+        database.wait_for_rehearsal()
+        database.sql("DELETE FROM orders")
+
+        database.restore()
+
+        assert (site.job("db")["Method"], site.job("db")["Error"]) == (name, "")
+        assert database.sql("SELECT count(*) FROM orders") == "500"
+        assert "eth0" not in database.run(*show)
 
 
 def test_a_restore_test_fails_for_a_truncated_or_empty_dump(site, tmp_path):

@@ -21,6 +21,7 @@ from swarmlet.api.taskcause import has_cause
 from swarmlet.api.taskstate import is_desired
 from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.backups.databases.databases import dump_command
+from swarmlet.backups.databases.default_method import backup_policy
 from swarmlet.cli.commands.context import select
 from swarmlet.cli.commands.volume.restore import restore_volume
 from swarmlet.cli.images.resolve import list_images, lost_images
@@ -83,7 +84,7 @@ def recover(
     warn(missing, "WARNING: ")
     specs = [service.spec for service in client.find(pb.Service)]
     without_image = {name for image in images if not image.hostnames for name in image.services}
-    waiting = [spec for spec in specs if spec.name in without_image and dump_command(spec.backup)]
+    waiting = [spec for spec in specs if spec.name in without_image and dump_command(backup_policy(spec))]
     missing += _restore_volumes(client, recovery, settings.at, waiting)
     missing += [
         f"the dump of {spec.name} is not loaded, as that service has no named local volume: it may start "

@@ -120,6 +120,10 @@ class Repository:
 
     def _forget(self, args: Sequence[str]) -> None:
         """Applies `--keep-last`. A history lasts less than an hour, so other periods keep nothing more."""
+        if ids := self._listed.keys() & set(args):
+            self._listed = {key: listed for key, listed in self._listed.items() if key not in ids}
+            self.forgotten += map(self._backups.get, ids)
+            return
         count = next(int(arg.partition("=")[2]) for arg in args if arg.startswith("--keep-last="))
         groups: dict[str, list[str]] = {}
         for listed in self._listed.values():

@@ -3,6 +3,7 @@
 from contextlib import asynccontextmanager
 from unittest import mock
 
+from swarmlet.backups.jobs import backup_jobs
 from tests.sim.harness.data_histories.repository import Repository
 from tests.sim.harness.operators.member_operator import MemberEngine, on_workers
 
@@ -28,6 +29,15 @@ class Swarm:
             result = await self.operator.run(line)
             assert not result.status, f"{line}: {result.stderr}"
         return result
+
+    async def until_idle(self):
+        def is_idle():
+            jobs = backup_jobs(self.view.cluster(), self.view.services)
+            return not any(
+                job.status.HasField("queued_at") or job.status.HasField("started_at") for job in jobs
+            )
+
+        assert await self.world.until(is_idle, 60)
 
     def volumes(self, node):
         return self.world.hosts[node].engine.volumes

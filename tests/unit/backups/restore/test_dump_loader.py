@@ -234,6 +234,7 @@ async def test_the_dump_loading_task_cannot_write_to_any_data_in_use():
         pb.Mount(type=pb.MOUNT_TYPE_TMPFS, target=target) for target in ("/missing", "/log")
     ]
     assert (node.task.node_id, node.task.spec.log_driver.name) == ("one", "none")
+    assert [network.target for network in node.task.spec.networks] == ["none"]
 
 
 # ---- a `database`, whose scripts load the dump
