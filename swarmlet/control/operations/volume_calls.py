@@ -1,4 +1,4 @@
-"""Operations on a volume's data, which need its node: export, import, removal, and checks before a deployment."""
+"""Operations on a volume's data, which need its node: export, import, removal and checks."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired
-from swarmlet.rules.data.storage import is_data_path
+from swarmlet.rules.data.storage import is_data_path, is_shared
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.util.plurals import first_few
 
@@ -56,7 +56,9 @@ def lacks_path(node: pb.Node, path: str) -> bool:
     return inventory.checks_mounts and path not in inventory.filled_paths
 
 
-def describe_holders(path: str, holders: Iterable[pb.Node]) -> str:
+def describe_holders(path: str, holders: Sequence[pb.Node]) -> str:
     """Returns why a task cannot run on other nodes than these, with the remedy."""
     hostnames = first_few(sorted(node.description.hostname for node in holders), _NAMES_MAX)
-    return f"its path {path} has files only on {hostnames}: to use another node, put them or any file there"
+    is_on_share = any(is_shared(node, path) for node in holders)
+    remedy = "mount their shared file system there" if is_on_share else "put them or any file there"
+    return f"its path {path} has files only on {hostnames}: to use another node, {remedy}"

@@ -110,13 +110,14 @@ class FolderChecks:
     def _conflict(
         self, check: pb.FolderCheck, report: pb.ProjectFolder, node: pb.Node, tasks: Sequence[pb.Task]
     ) -> Notice:
-        """Describes the files that both the deployment and a task on that node change, with the ways out."""
+        """Describes the files that the deployment and a task on that node change, with the ways out."""
         source, paths = self._translation.sources[check.name].relative, report.conflicts[:_NAMES_MAX]
         files = [source] if check.is_single_file else [posixpath.join(source, path) for path in paths]
         names = listed([shown(posixpath.normpath(file)) for file in files], report.conflict_count)
+        removal = self._removal(check, paths, node, tasks)
         return Notice(
             f"this deployment changes {names}, which a task on {node.description.hostname} has changed too",
-            f'To drop the task\'s version, run "{self._removal(check, paths, node, tasks)}", and deploy again. '
+            f'To drop the task\'s version, run "{removal}", and deploy again. '
             'To keep both changes, get it with "swarmlet compose cp", and merge it first. If the program '
             "rewrites the file at each start, list its folder below x-swarmlet.files",
         )

@@ -15,6 +15,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli.commands.compose.commits import check_commit
 from swarmlet.cli.commands.compose.ignored_override import check_ignored_override
+from swarmlet.cli.commands.compose.mount_checks import FolderChecks, with_paths
 from swarmlet.cli.commands.compose.other_checkouts import other_checkouts
 from swarmlet.cli.commands.compose.owners import ask_for_owners, warn_of_unowned
 from swarmlet.cli.commands.compose.project import warnings_of
@@ -94,6 +95,8 @@ def deploy_project(
     attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])
     warn_of_unowned(application, translation.proposal)
     translation.check_volumes(stack.services, allows_loss=up_flags["allow_data_loss"])
+    folder_checks = FolderChecks(client, translation, stack.services)
+    folder_checks.refuse(checks_splits=False)
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
@@ -122,7 +125,9 @@ def deploy_project(
     claims = plan_claims(
         [change.spec for change in plan.services],
         volumes,
-        VolumeNodes(nodes, lambda: client.find(pb.Task), networks),
+        VolumeNodes(
+            with_paths(client, nodes, stack.services.values()), lambda: client.find(pb.Task), networks
+        ),
         pins_paths=deployed.pins_paths,
         deployed=[service.spec for service in services],
     )
@@ -134,6 +139,7 @@ def deploy_project(
     with record:
         carry_out(client, plan, state, {**up_flags, **flags}, claims.items(), work=record)
     warn_of_stale_files(client, list(stack.services.values()), translation)
+    folder_checks.fail_if_held_back()
 
 
 def _scale(services: Mapping[str, Any], flags: Sequence[str]) -> None:
