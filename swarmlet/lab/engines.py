@@ -5,6 +5,7 @@ The `docker` package is imported only when it is needed: the first process of ev
 
 from __future__ import annotations
 
+import http.client
 import json
 import socket
 from contextlib import AbstractContextManager
@@ -34,15 +35,16 @@ def client(url: str) -> AbstractContextManager[APIClient]:
 
 def engine_responds(path: str | Path) -> bool:
     """Whether a Docker Engine at a unix socket answers this user."""
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(_PING_SECONDS)
+    connection = http.client.HTTPConnection("engine")
+    with socket.socket(socket.AF_UNIX) as connection.sock:
+        connection.sock.settimeout(_PING_SECONDS)
         try:
-            connection.connect(str(path))
-            connection.sendall(b"GET /_ping HTTP/1.0\r\nHost: engine\r\n\r\n")
-            response = connection.recv(4096)
-            # A daemon of ours answers Docker's clients too.
-            return b" 200 " in response[:64] and b"\r\nServer: Swarmlet/" not in response
-        except OSError:
+            connection.sock.connect(str(path))
+            connection.request("GET", "/_ping")
+            with connection.getresponse() as response:
+                # A daemon of ours answers Docker's clients too.
+                return response.status == 200 and not response.getheader("Server", "").startswith("Swarmlet/")
+        except (OSError, http.client.HTTPException):
             return False
 
 

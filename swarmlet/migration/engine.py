@@ -5,13 +5,15 @@ Secrets pass through here, so output is read from pipes: `session.run` would kee
 
 from __future__ import annotations
 
+import http.client
 import json
 import shlex
 import subprocess
 import tempfile
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from http import HTTPStatus
 from io import BytesIO
 from typing import IO, Any
@@ -93,16 +95,19 @@ class Engine(EngineClient):
 
     @contextmanager
     def _response(self, method: str, path: str, data: bytes) -> Iterator[IO[bytes]]:
-        # With HTTP/1.0 the response has no chunks, and ends with the connection.
-        head = f"{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {len(data)}"
-        response = self._run(_DIAL, f"{head}\r\n\r\n".encode() + data, closes_input=False)
-        header, _, content = response.partition(b"\r\n\r\n")
+        connection = http.client.HTTPConnection("docker")
+        connection.sock = _Pipe(partial(self._run, _DIAL, closes_input=False))
         try:
-            status = int(header.rpartition(b"HTTP/1.")[2].split()[1])
-            if status >= HTTPStatus.BAD_REQUEST:
-                raise EngineError((_last_json(content) or {}).get("message", f"status {status}"), status)
+            connection.request(
+                method, path, data, {"Content-Type": "application/json", "Connection": "close"}
+            )
+            response = connection.getresponse()
+            content = response.read()
+            if response.status >= HTTPStatus.BAD_REQUEST:
+                message = (_last_json(content) or {}).get("message", f"status {response.status}")
+                raise EngineError(message, response.status)
             yield BytesIO(content)
-        except (ValueError, IndexError):
+        except (ValueError, http.client.HTTPException):
             raise CliError(f"the Docker Engine of {self.host} gave no valid response to {path}") from None
 
     def _run(self, command: str, stdin: bytes, *, closes_input: bool) -> bytes:
@@ -128,6 +133,23 @@ class Engine(EngineClient):
             if ssh.returncode != 0:
                 raise CliError(session.text_of(errors) or f"exit status {ssh.returncode} on {self.host}")
         return output
+
+
+class _Pipe:
+    """The socket of one HTTP request. `exchange` sends the whole request, and returns all output."""
+
+    def __init__(self, exchange: Callable[[bytes], bytes]) -> None:
+        self._exchange = exchange
+        self._request = bytearray()
+        self.sendall = self._request.extend
+
+    def makefile(self, _mode: str) -> IO[bytes]:
+        output = self._exchange(bytes(self._request))
+        # The user's shell may print text first.
+        return BytesIO(output[output.find(b"HTTP/1.") :])
+
+    def close(self) -> None:
+        """Does nothing: the command has ended."""
 
 
 def _last_json(content: bytes) -> Any:

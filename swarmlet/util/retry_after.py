@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
+import sys
+
+from urllib3 import Retry
+from urllib3.exceptions import InvalidHeader
 
 
 def parse_retry_after(text: str) -> float | None:
     """Returns the seconds from now that a number or a date asks for; None if the text is neither.
 
-    The caller limits the result: a server may ask for any time.
+    The caller limits the result: a server may ask for any time, as a certificate authority does for days.
     """
-    text = text.strip()
-    if text.isdecimal():
-        return float(text)
     try:
-        date = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+        return Retry(retry_after_max=sys.maxsize).parse_retry_after(text)
+    except (InvalidHeader, ValueError):
         return None
-    return max(0.0, (date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds())

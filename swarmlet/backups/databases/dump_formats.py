@@ -6,12 +6,12 @@ beginning before it starts a server, and its end before it closes the client's i
 
 from __future__ import annotations
 
+import codecs
 import re
 from typing import NamedTuple
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.backups.databases.databases import DATABASES, MYSQL, POSTGRES
-from swarmlet.util.textfile import encoding_of
 
 HEAD_BYTES = 256 << 10
 """How much of a dump's start is searched for its settings and its format."""
@@ -91,7 +91,7 @@ class DumpReader:
 
     def __init__(self, head: bytes) -> None:
         """Detects the format and encoding from `head`: the dump's first HEAD_BYTES or more, or all of it."""
-        mark, self._encoding = encoding_of(head)
+        mark, self._encoding = _encoding_of(head)
         self._is_binary = b"\0" in head[:_BINARY_TEST_BYTES]
         text = head.removeprefix(mark)
         if self._encoding != "utf-8":
@@ -220,6 +220,16 @@ def is_plain_sql(head: bytes) -> bool:
     """Whether `head` begins an SQL dump of a known program, to which comments can be prepended."""
     dump_format = _format_of(head)
     return dump_format is not None and dump_format.is_text and head.startswith((b"--", b"/*", b"USE mysql;"))
+
+
+def _encoding_of(head: bytes) -> tuple[bytes, str]:
+    """Returns a dump's byte order mark, which may be empty, and its encoding. Dumps begin with ASCII."""
+    for mark, encoding in ((codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be")):
+        if head.startswith(mark):
+            return mark, encoding
+    if head[:2].count(0) == 1:
+        return b"", "utf-16-le" if head[0] else "utf-16-be"
+    return codecs.BOM_UTF8 if head.startswith(codecs.BOM_UTF8) else b"", "utf-8"
 
 
 def _format_of(head: bytes) -> Format | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.util.textfile import decode
 
 USERS_MAX = 100
 _USER = re.compile(r"[^\s:]{1,64}")
@@ -18,10 +19,9 @@ _HASH = re.compile(
 
 def read_passwords(secret: str, data: bytes) -> str:
     """Returns one `user:hash` a line, from the data of the secret with this name. Raises InvalidArgument."""
-    is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))
     try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeDecodeError:
+        text = decode(data, "line")
+    except ValueError:
         raise _refusal(secret, "it is not text") from None
     hashes: dict[str, str] = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):

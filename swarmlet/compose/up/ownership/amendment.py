@@ -11,12 +11,13 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import webencodings
 import yaml
 
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.ownership.proposal import as_yaml, scalar
 from swarmlet.compose.yaml_loader import ComposeError, parse
-from swarmlet.util.textfile import decode, encoding_of
+from swarmlet.util.textfile import decode
 
 Lists = Mapping[str, Sequence[str]]
 _LINE_END = re.compile(r"\r\n|\n|\r")
@@ -27,12 +28,12 @@ def amended(data: bytes, lists: Lists) -> bytes | None:
 
     None if that would change anything else, as where a list is an alias.
     """
-    mark, encoding = encoding_of(data)
     try:
-        text = data[len(mark) :].decode(encoding)
+        text, encoding = webencodings.decode(data, webencodings.UTF8, errors="strict")
+        mark = data.removesuffix(webencodings.encode(text, encoding))
         for key, entries in lists.items():
             text = _with_entries(text, key, entries)
-        result = mark + text.encode(encoding)
+        result = mark + webencodings.encode(text, encoding)
         before, after = (parse(decode(version, ""), "").content for version in (data, result))
     except (ComposeError, ValueError, yaml.YAMLError):
         return None
