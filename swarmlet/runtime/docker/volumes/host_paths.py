@@ -10,7 +10,8 @@ from itertools import islice
 from swarmlet.api import pb
 from swarmlet.rules.data.created_paths import WATCHED_PATHS_MAX
 
-_TIMEOUT_SECONDS = 0.5
+_TIMEOUT_SECONDS = 1.5
+"""Less than an agent waits for a description."""
 _FOLDERS_MAX = 1000
 """A tree with more folders counts as data, even without a file."""
 
@@ -20,7 +21,8 @@ class HostPaths:
         self.watched: Sequence[str] = ()
         """The paths that the leader asks about."""
         self._filled: list[str] = []
-        self._checks: dict[str, asyncio.Task[bool]] = {}
+        self._checks: dict[str, tuple[asyncio.Task[bool], float]] = {}
+        """The checks under way by path, each with the loop's time from which it counts as hung."""
 
     async def describe(self, inventory: pb.VolumeInventory) -> None:
         """Adds to the inventory which of the watched paths have files.
@@ -37,14 +39,15 @@ class HostPaths:
 
     async def filled(self, paths: Iterable[str]) -> list[str]:
         """Returns those of the paths that have files, or that lie on a mount which does not answer."""
+        now = asyncio.get_running_loop().time()
         paths = sorted({*paths})
         for path in paths:
             # A file server that is down blocks its thread, so each path has one at most.
             if path not in self._checks:
-                self._checks[path] = asyncio.create_task(self._check(path))
-        checks = {path: self._checks[path] for path in paths}
-        if checks:
-            await asyncio.wait(checks.values(), timeout=_TIMEOUT_SECONDS)
+                self._checks[path] = asyncio.create_task(self._check(path)), now + _TIMEOUT_SECONDS
+        checks = {path: self._checks[path][0] for path in paths}
+        if awaited := [checks[path] for path in paths if self._checks[path][1] > now]:
+            await asyncio.wait(awaited, timeout=_TIMEOUT_SECONDS)
         return [path for path, check in checks.items() if not check.done() or check.result()]
 
     async def _check(self, path: str) -> bool:

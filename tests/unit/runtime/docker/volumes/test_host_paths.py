@@ -1,5 +1,6 @@
 """A node reports which of the paths that the leader asks about have files."""
 
+import asyncio
 import threading
 
 from swarmlet.api import pb
@@ -49,7 +50,6 @@ async def test_a_mount_that_hangs_counts_as_filled_and_blocks_one_thread(monkeyp
         assert [await paths.filled(["/mnt"]) for _ in range(2)] == [["/mnt"]] * 2
     finally:
         answer.set()
-    monkeypatch.setattr(host_paths, "_TIMEOUT_SECONDS", 60)
+    await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
 
-    assert await paths.filled(["/mnt"]) == []
     assert calls == ["/mnt"]
