@@ -472,8 +472,16 @@ class TaskMachine:
         self._output = text[-OUTPUT_LENGTH_MAX:].strip("\n")
 
     def _progress(self, message: str) -> None:
-        """Publishes a progress message in the status of a task that is not RUNNING yet."""
-        if not self.has_ended and self.status.state < pb.TASK_STATE_RUNNING:
+        """Publishes a progress message in the status of a task that is not RUNNING yet.
+
+        Without a message it publishes the volumes that the container has written to, in any state.
+        """
+        if not message and (container := self.controller.container_status()):
+            status = deepcopy(self.status)
+            del status.container_status.written_volumes[:]
+            status.container_status.written_volumes.extend(container.written_volumes)
+            self._publish(status)
+        elif not self.has_ended and self.status.state < pb.TASK_STATE_RUNNING:
             self._publish(self._next_status(self.status.state, message))
 
     def _report_ports(self) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 10
+FEATURE_LEVEL = 11
 """The highest feature level that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -39,10 +39,15 @@ node's description says which level its version knows.
    clock.
 9: last good revisions.
 10: the overlay filter; updates of a node that list only the volumes that were added or removed.
+11: default claims of databases; claims for anonymous volumes that tasks have written to.
 """
 DEFERRED_DATA_LEVEL = 4
 ROUTE_OPTIONS_LEVEL = 4
 SIGNING_TIME_LEVEL = 8
+DEFAULT_PINS_LEVEL = 11
+"""Leaders of this level know a database's default claim. To an older one, it would hold every service."""
+WRITTEN_VOLUMES_LEVEL = 11
+"""Leaders of this level pass an anonymous volume with an image's files on only to tasks of that image."""
 
 
 class VersionTooOld(FailedPrecondition):

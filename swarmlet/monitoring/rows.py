@@ -368,6 +368,8 @@ def claim_row(claim: pb.VolumeClaim) -> Row:
         "node": spec.node_id,
         "hostname": spec.hostname,
         "released": spec.released,
+        "isDefault": bool(claim.database),
+        "image": claim.owner.image,
         "updated": seconds(claim.updated_at),
         "supersedes": [pending.node_id for pending in claim.pending_marks if claim.has_data],
         "move": {

@@ -132,7 +132,7 @@ class TaskController(Protocol):
         """Prepares everything that the start needs: image, volumes, the container itself.
 
         Raises TaskRejected or TaskFailed. Progress worth showing ("pulling image") goes to the
-        `progress` callback given at creation.
+        `progress` callback given at creation. An empty message says that `container_status` has changed.
         """
 
     async def start(self) -> None:

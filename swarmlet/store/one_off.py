@@ -16,7 +16,7 @@ from swarmlet.api.taskstate import place_of
 from swarmlet.rules.data.volumes import volume_names
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables, data_of
-from swarmlet.store.volumes import claimable_keys, claimed_keys, is_pinned, is_serving, placement_of
+from swarmlet.store.volumes import claimable_keys, claimed_keys, is_serving, makes_claim
 
 
 def one_off_task(
@@ -79,8 +79,8 @@ def place(view: Tables, service: pb.Service, task: pb.Task, node_id: str = "") -
 
     Raises FailedPrecondition if several nodes may have the data.
     """
-    follows_claims = claimed_keys(view, task) or (
-        claimable_keys(view, task) and is_pinned(view, placement_of(view, task))
+    follows_claims = claimed_keys(view, task) or any(
+        makes_claim(view, task, key.name) for key in claimable_keys(view, task)
     )
     if not follows_claims:
         task.node_id = node_id or _node_with_data(view, service, task)

@@ -7,9 +7,11 @@ The scheduler lets a replica wait for them, and control refuses a `service run`.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.rules.data.writers import Program
+from swarmlet.rules.tasks.slot_tasks import slot_of
 from swarmlet.store.tables import Tables
 
 _ProgramKey = tuple[str, int, str]
@@ -33,7 +35,8 @@ class SecondWriters:
                 for tasks in self.users_of(name)
                 if self._excludes(task, tasks[0], name)
                 for other in tasks
-                if self._program(other).opens(other, program, directory)
+                if not _is_exempt(task, other, directory)
+                and self._program(other).opens(other, program, directory)
             ]
             if other_writers:
                 yield mount, name, other_writers
@@ -56,26 +59,40 @@ class SecondWriters:
         return pb.ServiceSpec(name=task.service_name, labels=task.service_labels, task_template=task.spec)
 
     def _excludes(self, task: pb.Task, other: pb.Task, name: str) -> bool:
-        """Whether two tasks must not share the data `name`. Replicas are kept apart by the orchestrator."""
-        are_siblings = task.service_id == other.service_id and not (task.one_off or other.one_off)
-        if task.id == other.id or are_siblings:
-            return False
-        return self._program(task).excludes(self._program(other), name)
+        """Whether the programs of two tasks must not share the data `name`."""
+        if are_replicas(task, other):
+            is_job = task.HasField("job_iteration")
+            return not is_job and self._program(task).excludes_replica(self._program(other))
+        return task.id != other.id and self._program(task).excludes(self._program(other), name)
 
     def _program(self, task: pb.Task) -> Program:
         key = _key_of(task)
         if key not in self._programs:
-            revisions = self._view.history.revisions_of(task.service_id)
-            is_of_project = any(
-                revision.deployment.is_project or revision.follows_project for revision in revisions
-            )
-            self._programs[key] = Program(self.spec_of(task), task, is_of_project=is_of_project)
+            is_project = is_of_project(self._view, task.service_id)
+            self._programs[key] = Program(self.spec_of(task), task, is_of_project=is_project)
         return self._programs[key]
+
+
+def is_of_project(view: Tables, service_id: str) -> bool:
+    """Whether `compose up` has deployed the service, and so has chosen its defaults."""
+    revisions = view.history.revisions_of(service_id)
+    return any(revision.deployment.is_project or revision.follows_project for revision in revisions)
+
+
+def are_replicas(task: pb.Task, other: pb.Task) -> bool:
+    """Whether both tasks are replicas of one service."""
+    return task.service_id == other.service_id and not (task.one_off or other.one_off)
 
 
 def describe_writer(task: pb.Task) -> str:
     """Names what a user has to stop to end the task."""
     return f"the one-off task {task.name}" if task.one_off else f"service {task.service_name}"
+
+
+def _is_exempt(task: pb.Task, other: pb.Task, directory: PurePosixPath) -> bool:
+    """Whether two replicas need no check: the orchestrator orders a slot's tasks, or each has own files."""
+    # Only the node expands a template that differs between the tasks of a slot.
+    return are_replicas(task, other) and (slot_of(task) == slot_of(other) or ".Task." in str(directory))
 
 
 def _key_of(task: pb.Task) -> _ProgramKey:

@@ -9,16 +9,21 @@ A *released* claim no longer holds any task, but still tells where the data was.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.features import DEFAULT_PINS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
+from swarmlet.api.taskstate import has_run, is_desired, is_desired_up, is_running
+from swarmlet.rules.data.default_pins import accepts_default_pins, default_pins
 from swarmlet.rules.data.project_files import folder_names, is_folder
 from swarmlet.rules.data.service_data import anonymous_data, makes_dump
 from swarmlet.rules.data.storage import Storage, name_for, path_names, storages, unnamed_storages
 from swarmlet.rules.data.volumes import (
     VolumeKey,
+    expanded,
     has_mounts,
     is_moving,
     is_path,
@@ -31,7 +36,7 @@ from swarmlet.rules.data.volumes import (
 )
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.paths import path_key
-from swarmlet.store.tables import Tables
+from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 
 CLAIMS_MAX = 10_000
@@ -48,6 +53,30 @@ def is_pinned(view: Tables, placement: pb.Placement) -> bool:
         return False
     is_set = placement.HasField("pin_volumes")
     return placement.pin_volumes if is_set else cluster.spec.orchestration.pin_volumes
+
+
+def pins_by_default(view: Tables, task: pb.Task, name: str) -> bool:
+    """Whether the task claims this volume only because it has the database of the task's service."""
+    service = view.services.get(task.service_id)
+    if service is None or view.feature_level < DEFAULT_PINS_LEVEL:
+        return False
+    # The node rejects a task whose template fails.
+    with suppress(InvalidArgument):
+        names = [expanded(source, task) for source in default_pins(service.spec)]
+        return name in names and not is_pinned(view, service.spec.task_template.placement)
+    return False
+
+
+def makes_claim(view: Tables, task: pb.Task, name: str) -> bool:
+    """Whether the task claims this volume if nobody has. Other tasks only follow claims."""
+    return is_pinned(view, placement_of(view, task)) or pins_by_default(view, task, name)
+
+
+def last_node_id(view: Tables, task: pb.Task, name: str) -> str:
+    """Returns the id of the node where the task's slot has last run with the volume; else empty."""
+    slot = view.tasks.find("slot", slot_key(task))
+    users = (other for other in slot if has_run(other) and name in volume_names(other))
+    return max(users, key=lambda other: other.running_since.ToNanoseconds(), default=pb.Task()).node_id
 
 
 def ignores_claims(placement: pb.Placement) -> bool:
@@ -79,9 +108,34 @@ def claimable_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
         key
         for key in volume_keys(task, placement)
         if not (key.name in folders and _has_own_folder(view, task, key))
+        and not _has_own_copy(view, task, key)
     ]
     paths = (path_key(view, task, path, placement) for path in path_names(task))
     return [*volumes, *filter(None, paths)]
+
+
+def _has_own_copy(view: Tables, task: pb.Task, key: VolumeKey) -> bool:
+    """Whether the volume is claimed by default, and the task is meant to have a copy of its own.
+
+    In Docker's stacks, the members of a cluster use one volume's name on a node each. A claim that nobody has
+    asked for must not take them from their data, or let them wait for ever.
+    """
+    claim = claim_of(view, key)
+    service = view.services.get(task.service_id)
+    if claim is None or not claim.database or service is None:
+        return False
+    placement = service.spec.task_template.placement
+    if is_pinned(view, placement):
+        return False
+    if not accepts_default_pins(service.spec):
+        return True
+    if service.spec.name == claim.database:
+        return False
+    if node_id := last_node_id(view, task, key.name):
+        return node_id != claim.spec.node_id
+    if any(use.service == service.spec.name for use in claim.uses):
+        return False
+    return not node_matches(placement.constraints, view.nodes.get(claim.spec.node_id) or pb.Node())
 
 
 def _has_own_folder(view: Tables, task: pb.Task, folder: VolumeKey) -> bool:
@@ -307,11 +361,18 @@ def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Nod
 
 
 def write_claim(
-    tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: bool, owner: pb.UnnamedVolume | None = None
+    tx: Transaction,
+    key: VolumeKey,
+    node: pb.Node,
+    *,
+    has_data: bool,
+    owner: pb.UnnamedVolume | None = None,
+    database: str = "",
 ) -> None:
     """Claims the volume for the node; the formerly claimed node's copy is then superseded.
 
-    Always writes, so that a concurrent change of the claim conflicts.
+    Always writes, so that a concurrent change of the claim conflicts. `database` names the service that pins
+    the volume by default, and counts only for a new claim.
     """
     hostname = node.description.hostname or tx.view.hostname(node.id)
     spec = pb.VolumeClaimSpec(name=key.name, replica=key.replica, node_id=node.id, hostname=hostname)
@@ -320,9 +381,13 @@ def write_claim(
         owner = owner or next(
             (volume for volume in node.description.volumes.unnamed if volume.name == key.name), None
         )
-        tx.create(pb.VolumeClaim(id=key.claim_id, spec=spec, has_data=has_data, owner=owner))
+        tx.create(
+            pb.VolumeClaim(id=key.claim_id, spec=spec, has_data=has_data, owner=owner, database=database)
+        )
         return
     with tx.edit(claim) as changed:
+        if claim.spec.released:
+            changed.database = database
         changed.has_data = has_data or (claim.has_data and claim.spec == spec)
         if claim.move.state == pb.VOLUME_MOVE_STATE_FAILED and claim.spec != spec:
             # What that move left on its target may be used from now on.

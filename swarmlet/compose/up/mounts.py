@@ -282,7 +282,7 @@ class Mounts:
             return ", with its earlier data" if name else ""
         if name:
             return f', which hides what a new image has there; "swarmlet volume release {name}" gives it up'
-        return ", but a new one for each task if the image has files there"
+        return ", but a new one for each image that has files there"
 
     def _data_labels(self, service: str, mount: Mount) -> dict[str, str]:
         """Returns the label that has the node set a data volume's owner, or fill it from an outer folder.

@@ -267,6 +267,7 @@ def _set_mount_options(written: Mount, mount: pb.Mount, ignored: set[str]) -> No
 def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
     """Sets defaults: start-first updates for a stateless service with routes, else pinned volumes.
 
+    The swarm pins an image's volume of the former once a task writes there: see `store.unnamed_volumes`.
     A replicated service that writes to volumes also gets `single_writer`, if its spec allows that. Explicit
     settings are kept.
     """

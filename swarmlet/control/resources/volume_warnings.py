@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
+from swarmlet.api.features import DEFAULT_PINS_LEVEL
+from swarmlet.rules.data.default_pins import accepts_default_pins, default_pins, has_pin_choice
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.service_data import makes_dump
 from swarmlet.rules.data.storage import data_mounts
@@ -16,7 +18,7 @@ from swarmlet.rules.data.volumes import (
     local_mounts,
     written_volumes,
 )
-from swarmlet.rules.data.writers import second_writer_warning
+from swarmlet.rules.data.writers import kept_apart, second_writer_warning
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, ignores_claims, is_pinned
@@ -49,7 +51,7 @@ def sharing_warnings(
         if other.name == spec.name or not _changes_nodes(spec) or not _changes_nodes(other):
             continue
         placements = [sharer.task_template.placement for sharer in (spec, other)]
-        shared = [name for name in names & _mounted(other) if not _binds_all(view, name, placements)]
+        shared = [name for name in names & _mounted(other) if not _binds_all(view, name, [spec, other])]
         if shared and _may_use_different_nodes(view, placements):
             yield (
                 f"services {other.name} and {spec.name} share the local {describe_volumes(shared)}, but may "
@@ -66,10 +68,11 @@ def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec
         for name in written_volumes(spec.task_template)
         if name not in mounted_names and not claim_of(view, VolumeKey(name))
     ]
-    is_decided = placement.HasField("pin_volumes") or placement.sticky_volumes or is_pinned(view, placement)
+    is_decided = has_pin_choice(spec) or is_pinned(view, placement) or _default_pins(view, spec)
     if not names or is_decided or not _changes_nodes(spec) or not _may_use_different_nodes(view, [placement]):
         return ""
-    single = "" if placement.HasField("single_writer") else ". For a database, also use --single-writer"
+    is_guarded = placement.HasField("single_writer") or kept_apart(spec)
+    single = "" if is_guarded else ". For a database, also use --single-writer"
     is_split = spec.mode.replicated.replicas > 1 and any(".Task." not in name for name in names)
     split = ". Otherwise, replicas on different nodes never see each other's files" if is_split else ""
     return (
@@ -147,12 +150,19 @@ def _changes_nodes(spec: pb.ServiceSpec) -> bool:
     return spec.mode.WhichOneof("mode") in ("replicated", "replicated_job")
 
 
-def _binds_all(view: Tables, name: str, placements: list[pb.Placement]) -> bool:
-    """Whether a claim of the volume keeps the tasks with these placements on one node."""
-    has_claim = claim_of(view, VolumeKey(name)) is not None or any(
-        is_pinned(view, placement) for placement in placements
-    )
-    return has_claim and not any(map(ignores_claims, placements))
+def _default_pins(view: Tables, spec: pb.ServiceSpec) -> list[str]:
+    return default_pins(spec) if view.feature_level >= DEFAULT_PINS_LEVEL else []
+
+
+def _binds_all(view: Tables, name: str, specs: list[pb.ServiceSpec]) -> bool:
+    """Whether a claim of the volume keeps the tasks of these services on one node."""
+    placements = [spec.task_template.placement for spec in specs]
+    claim = claim_of(view, VolumeKey(name))
+    if (claim is not None and not claim.database) or any(is_pinned(view, p) for p in placements):
+        return not any(map(ignores_claims, placements))
+    has_default_claim = claim is not None or any(name in _default_pins(view, spec) for spec in specs)
+    is_constrained = placements[0].constraints != placements[1].constraints
+    return has_default_claim and all(map(accepts_default_pins, specs)) and not is_constrained
 
 
 def _may_use_different_nodes(view: Tables, placements: list[pb.Placement]) -> bool:

@@ -35,9 +35,9 @@ from swarmlet.store.volumes import (
     claim_count,
     claim_of,
     holders_of,
-    is_pinned,
     is_serving,
     is_superseded,
+    makes_claim,
     marks_of,
     placement_of,
     users_elsewhere,
@@ -93,6 +93,7 @@ class Volumes(ControlBase):
             assert written is not None
             with transaction.edit(written) as changed:
                 changed.evicts_tasks = bool(elsewhere)
+                changed.database = ""
                 if marks:
                     changed.voided_marks[:] = [mark.id for mark in marks]
                 elif is_path(key.name):
@@ -123,7 +124,7 @@ class Volumes(ControlBase):
             if claim is None:
                 raise NotFound(f"{describe_claimed(key.name)} has no claim{_of_replica(key)}")
             for task in users_of(view, key):
-                if is_serving(view, task) and is_pinned(view, placement_of(view, task)):
+                if is_serving(view, task) and makes_claim(view, task, key.name):
                     raise FailedPrecondition(
                         f"{describe_claimed(key.name)} is in use by service {task.service_name}, which would "
                         "claim it again: scale that to 0 first, or update it with --pin-volumes=false"

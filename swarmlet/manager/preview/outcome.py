@@ -22,7 +22,7 @@ from swarmlet.manager.scheduler.trial import Trial
 from swarmlet.manager.volumes.claims import VolumeClaims
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.data.project_files import writable_copies
-from swarmlet.rules.data.storage import claimable_names, written_paths
+from swarmlet.rules.data.storage import all_unnamed, claimable_names, written_paths
 from swarmlet.rules.data.writers import rollout_configs
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
@@ -397,7 +397,7 @@ def _may_have_data(outcome: Outcome, tasks: list[pb.Task], owners: Set[str]) -> 
     # The spec names no data. But an image may declare volumes, and an earlier spec may have had some.
     for task in tasks:
         is_older = task.spec_version.index != former_service.spec_version.index
-        if task.status.container_status.unnamed_volumes or (is_older and claimable_names(task)):
+        if all_unnamed(task) or (is_older and claimable_names(task)):
             return True
         yield
     return False

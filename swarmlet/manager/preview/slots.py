@@ -14,7 +14,7 @@ from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.preview.change import is_stopped
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.data.project_files import folder_names
-from swarmlet.rules.data.storage import Storage, is_shared, name_for, written_paths
+from swarmlet.rules.data.storage import Storage, all_unnamed, is_shared, name_for, written_paths
 from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.tasks.slot_tasks import slot_of, slot_order
@@ -191,8 +191,7 @@ def _unnamed(view: Tables, task: pb.Task) -> Iterator[Data]:
             yield Data(volume.name, volume.target, node.id, key, is_unnamed=True)
     # Unclaimed ones count only while their task is wanted: no later task would have got them anyway.
     if is_desired(task) and not task.HasField("job_iteration"):
-        volumes = (*task.unnamed_volumes, *task.status.container_status.unnamed_volumes)
-        names = {volume.target: volume.name for volume in volumes}
+        names = {volume.target: volume.name for volume in all_unnamed(task)}
         targets = {used.target for used in unnamed_data(view, task)} - {used.target for used in claimed}
         for target in sorted(targets):
             yield Data(names[target], target, task.node_id, is_unnamed=True)

@@ -33,7 +33,7 @@ from swarmlet.manager.scheduler.predecessors import (
 )
 from swarmlet.manager.scheduler.spread import Ranking
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
-from swarmlet.manager.scheduler.writer_waits import WriterWaits
+from swarmlet.manager.scheduler.writer_waits import Wait, WriterWaits
 from swarmlet.placement.filters import FILTERS, NODE_DOWN, VOLUME, Filter, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.placement.overlap import STAND_IN_DELAY
@@ -46,7 +46,7 @@ from swarmlet.rules.nodes.spread import Spread, spread_labels
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
-from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed, unadopted
+from swarmlet.store.unnamed_volumes import awaits_adoption, inherited_by, keeps_unnamed
 from swarmlet.store.volumes import claimed_keys, placement_of, split_by_superseded
 from swarmlet.store.watch import ObjectChange
 from swarmlet.util.quantities import format_duration
@@ -124,6 +124,10 @@ class _Pass:
     writer_waits: WriterWaits | None
     placed_slots: dict[str, dict[int, str]] = field(default_factory=dict)
     """The node ids that this pass has chosen, by service id and slot. They may not be stored yet."""
+
+    def wait_for_replica(self, task: pb.Task, account: NodeInfo) -> Wait | None:
+        """Returns why the task cannot use the node: another replica has the same database open."""
+        return self.writer_waits.wait_for_replica(task, account.node) if self.writer_waits else None
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:
         """Whether the task is younger than `duration`. If so, requeues the plan for when it is that old."""
@@ -208,12 +212,13 @@ def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
     Skips a task while one of these volumes is not claimed yet.
     """
     for task in tasks:
-        if not keeps_unnamed(view, task):
-            yield task
-        elif not any(map(unadopted, view.tasks.find("slot", slot_key(task)))):
+        if awaits_adoption(view, task):
+            continue
+        heir = task
+        if keeps_unnamed(view, task):
             heir = deepcopy(task)
             heir.unnamed_volumes.extend(inherited_by(view, task))
-            yield heir
+        yield heir
 
 
 def _left_its_node(change: ObjectChange) -> bool:
@@ -308,6 +313,8 @@ def _place_with_volumes(context: _Pass, task: pb.Task) -> Generator[Edit | None,
         return True
     sticky_id = "" if binding.keys else previous_node(context.view, task)
     home = context.node_set.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
+    if home is not None and not binding.node_id and context.wait_for_replica(task, home):
+        return False
     obstacle = binding.absence
     if home is not None and binding.lacks_share(home.node):
         obstacle = _without_share(binding, "the node")
@@ -425,12 +432,17 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
     turns = yield from _turns(context, group[0])
     ranking = yield from _ranking(context, group, pipeline, turns)
     yield from ranking.add_nodes(candidates)
+    replica_wait = None
     for task in group:
         binding = context.bindings.of(task)
         if binding.node_id or binding.problem:
             # An earlier task of this pass has just claimed the volume. The new claim triggers another pass.
             continue
         best = yield from ranking.best()
+        while best is not None and (wait := context.wait_for_replica(task, best)):
+            replica_wait = wait
+            ranking.drop(best)
+            best = yield from ranking.best()
         reservation = _in_place_for_spread(context, task, ranking, best, excluded) or _reservation_on(
             context, task, best, turns
         )
@@ -442,6 +454,8 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
         if reservation is not None:
             ranking.count(reservation.account)
             yield from _reserve(context, reservation, binding)
+        elif replica_wait is not None:
+            yield from _set_pending_reason(context, task, (replica_wait.message, VOLUME), replica_wait.cause)
         elif unmounted:
             hostnames = sorted(map(context.view.hostname, unmounted))
             reason = _without_share(

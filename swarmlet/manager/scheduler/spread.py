@@ -86,6 +86,12 @@ class Ranking:
         """Whether `account`'s node spreads the task as well as `other`'s, and is not avoided more."""
         return self._spread_rank(self._rank(account), account) <= self._spread_rank(self._rank(other), other)
 
+    def drop(self, best: NodeInfo) -> None:
+        """Stops offering the node that `best` has just returned."""
+        for heap in self._heaps:
+            if heap and heap[0][1] is best:
+                heapq.heappop(heap)
+
     def count(self, account: NodeInfo) -> None:
         """Records that one of the tasks goes to the node."""
         self._spread.add(account.node)

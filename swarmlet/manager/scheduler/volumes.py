@@ -12,6 +12,7 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
+from swarmlet.rules.data.inventories import lacks_volume
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import is_shared, written_paths
 from swarmlet.rules.data.volumes import (
@@ -34,10 +35,12 @@ from swarmlet.store.volumes import (
     claim_of,
     claimable_keys,
     has_replicas,
-    is_pinned,
     is_serving,
     is_superseded,
+    last_node_id,
+    makes_claim,
     marks_of,
+    pins_by_default,
     placement_of,
     record_uses,
     users_of,
@@ -108,7 +111,7 @@ class Bindings:
                 # A project's folder is claimed only after a task has written to it.
                 unclaimed_folders.append(key.name)
                 continue
-            if claim is None and not is_pinned(self._view, placement_of(self._view, task)):
+            if claim is None and not makes_claim(self._view, task, key.name):
                 # A service that is not pinned follows the claims of others, but makes none.
                 continue
             binding.keys.append(key)
@@ -248,7 +251,13 @@ class Bindings:
         view = self._view
         if claim_count(view) >= CLAIMS_MAX:
             raise _Undecided(f"cannot claim its volume {key.name}: there are {CLAIMS_MAX} claims already")
-        users = [user for user in users_of(view, key) if is_occupying(user)]
+        # Without having asked for a pin, a database waits only for data that is known to exist.
+        is_default = pins_by_default(view, task, key.name)
+        last = view.nodes.get(last_node_id(view, task, key.name)) if is_default else None
+        is_there = last is not None and last.id != released_id and not lacks_volume(last, key.name)
+        if last is not None and is_there and not is_superseded(view, key.name, last):
+            return last.id
+        users = [] if is_default else [user for user in users_of(view, key) if is_occupying(user)]
         serving = {user.node_id for user in users if is_serving(view, user)}
         if len(serving) == 1:
             # What a running task uses is the current data, whatever other nodes have.
@@ -257,6 +266,8 @@ class Bindings:
         ids = {node.id for node in view.nodes.find("volume", key.name)} | {user.node_id for user in users}
         ids -= {released_id, *self.taken_nodes(key)}
         holders = without_former([node for node in map(view.nodes.get, ids) if node is not None])
+        if is_default:
+            holders = [node for node in holders if not _is_empty(node, key.name)]
         superseded = [node for node in holders if is_superseded(view, key.name, node)]
         holders = [node for node in holders if node not in superseded]
         # If only superseded data is left, newer data has existed and is missing. But if other replicas have
@@ -279,7 +290,7 @@ class Bindings:
 
         # That no node reports the volume proves nothing while some node's inventory is incomplete.
         unknown = [node for node in self._unknown if node_matches(constraints, node)]
-        if unknown and not holders and not released_id:
+        if unknown and not (holders or released_id or is_default):
             raise _Undecided(
                 f"its volume {key.name} may be on {_hostnames(unknown)}, whose volumes are not all known "
                 f"(an older version, or too many): {choose}"
@@ -306,9 +317,15 @@ def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node, task: pb.Ta
         if claim.spec.node_id != node.id or is_moving(claim):
             return False
     for key in keys:
-        write_claim(tx, key, node, has_data=key.name in node.description.volumes.names)
+        database = task.service_name if pins_by_default(tx.view, task, key.name) else ""
+        write_claim(tx, key, node, has_data=key.name in node.description.volumes.names, database=database)
         record_uses(tx, key, task)
     return True
+
+
+def _is_empty(node: pb.Node, name: str) -> bool:
+    """Whether the node's copy has no file. A silent node's may have been written to since its report."""
+    return node.status.state == pb.NODE_STATE_READY and name in node.description.volumes.empty
 
 
 def _apart(view: Tables, one: tuple[VolumeKey, str], other: tuple[VolumeKey, str]) -> str:

@@ -1,4 +1,4 @@
-"""Lets a task wait while it would be a second writer, beside another service or a `service run`.
+"""Lets a task wait while it would be a second writer, beside another replica, service or `service run`.
 
 A service has the data while one of its tasks is on the data's node. Between two of its tasks, as in a restart
 or a move of the volume, the service that ran last keeps the data, and failing that the older one.
@@ -13,11 +13,11 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
-from swarmlet.rules.data.storage import is_on_file_server
+from swarmlet.rules.data.storage import data_names, is_on_file_server
 from swarmlet.rules.data.volumes import describe_claimed, has_mounts
-from swarmlet.rules.data.writers import several_writers_setting
+from swarmlet.rules.data.writers import is_built_in, several_writers_setting
 from swarmlet.rules.nodes.constraints import node_matches
-from swarmlet.store.second_writers import SecondWriters, describe_writer
+from swarmlet.store.second_writers import SecondWriters, are_replicas, describe_writer
 from swarmlet.store.tables import Tables
 
 
@@ -43,8 +43,9 @@ class WriterWaits:
         """Returns why the task cannot start on the node yet; None if it can."""
         if task.one_off or not has_mounts(task):
             return None
-        for mount, name, other_writers in self._writers.of(task):
+        for mount, name, writers in self._writers.of(task):
             node_id = "" if is_on_file_server(mount, self._view.nodes, name) else node.id
+            other_writers = [other for other in writers if not are_replicas(task, other)]
             if holders := [other for other in other_writers if self._holds(other, node_id, task)]:
                 holder = max(holders, key=is_desired)
                 return self._wait(task, holder, name, is_lasting=is_desired(holder) and not holder.one_off)
@@ -52,6 +53,26 @@ class WriterWaits:
             first = max((task, *waiting.values()), key=lambda other: self._precedence(other, name, node_id))
             if first is not task:
                 return self._wait(task, first, name, is_lasting=False)
+        return self.wait_for_replica(task, node)
+
+    def wait_for_replica(self, task: pb.Task, node: pb.Node) -> Wait | None:
+        """Returns the wait for another replica that has the database which the task would open there."""
+        if task.one_off or not has_mounts(task):
+            return None
+        for mount, name, writers in self._writers.of(task):
+            # Volumes of one name may mount a directory each, and a template may give each node its own.
+            is_one_copy = is_built_in(mount) and name == data_names(task, mount)[-1] and "{{" not in name
+            node_id = "" if is_one_copy and is_on_file_server(mount, self._view.nodes, name) else node.id
+            replicas = (other for other in writers if are_replicas(task, other))
+            if holders := [other for other in replicas if self._holds(other, node_id, task)]:
+                setting = several_writers_setting(self._writers.spec_of(task))
+                message = (
+                    f"waits for another replica to stop using {describe_claimed(name)}: two servers on the "
+                    "same files destroy them. Run fewer replicas, or give each its own files, as with "
+                    f"data-{{{{.Task.Slot}}}}. If they are made to share their files, use {setting}"
+                )
+                cause = pb.TaskCause(kind=pb.TASK_CAUSE_KIND_SECOND_SERVER)
+                return Wait(message, cause if any(map(is_desired, holders)) else None)
         return None
 
     def _holds(self, other: pb.Task, node_id: str, task: pb.Task) -> bool:

@@ -4,29 +4,32 @@ This controller claims the volumes of tasks that ran before they were pinned, fo
 again under a new id, and removes claims that protect no data. It also claims the volumes without a name that
 the tasks of pinned services report, the folders of projects to which tasks have written, and the paths
 in which pinned services had data before they were pinned. After a user's claim, it replaces the tasks that
-use other copies.
+use other copies. A database's default claim ends when its service makes a choice, or gets more replicas.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
 from swarmlet.manager.orchestrator.slot import force_replace
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.data.database_programs import runs_server
+from swarmlet.rules.data.default_pins import accepts_default_pins, has_pin_choice
 from swarmlet.rules.data.inventories import changed_volumes, lacks_volume
 from swarmlet.rules.data.project_files import folder_names
-from swarmlet.rules.data.storage import claimable_names, is_shared
+from swarmlet.rules.data.storage import all_unnamed, claimable_names, is_shared
 from swarmlet.rules.data.volumes import LOST, VolumeKey, is_moving, is_path, local_mounts
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
-from swarmlet.store.unnamed_volumes import keeps_unnamed, unadopted
+from swarmlet.store.unnamed_volumes import claims_for, inherited_by, keeps_unnamed, unadopted
 from swarmlet.store.volumes import (
     CLAIMS_MAX,
     claim_count,
@@ -38,6 +41,7 @@ from swarmlet.store.volumes import (
     is_unwritten,
     may_follow,
     missing_uses,
+    pins_by_default,
     placement_of,
     record_uses,
     users_elsewhere,
@@ -61,26 +65,26 @@ class VolumeClaims:
         match value := change.current:
             case pb.VolumeClaim():
                 return [value.spec.name]
-            case pb.Task() if value.status.container_status.unnamed_volumes:
+            case pb.Task() if _has_unnamed(value):
                 return [("slot", slot_key(value)), *claimable_names(value)]
             case pb.Task() if value.status.state >= pb.TASK_STATE_RUNNING:
                 return claimable_names(value)
             case pb.Task() if value.status.state == pb.TASK_STATE_ASSIGNED:
                 # Its node is about to create its volumes: see `_follow_rejoined_host`.
                 return claimable_names(value)
-            case pb.Service() if local_mounts(task := value.spec.task_template) or task.placement.pin_volumes:
+            case pb.Service() if local_mounts(value.spec.task_template) or _may_keep_unnamed(value.spec):
                 return [("service", value.id)]
             case pb.Node() if change.differs(_facts_for_all_volumes):
                 return [("node", value.id), *value.description.volumes.names]
             case pb.Node() if isinstance(change.old, pb.Node):
                 return changed_volumes(change.old.description.volumes, value.description.volumes)
-            case pb.Cluster() if change.differs(lambda c: c.spec.orchestration):
+            case pb.Cluster() if change.differs(lambda c: (c.feature_level, c.spec.orchestration)):
                 return [("cluster", value.id)]
             case _:
                 return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
-        pinned = [("service", s.id) for s in view.services if s.spec.task_template.placement.pin_volumes]
+        pinned = [("service", s.id) for s in view.services if _may_keep_unnamed(s.spec)]
         return [*view.volume_claims.index_keys("name"), *view.tasks.index_keys("local_volume"), *pinned]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
@@ -92,7 +96,11 @@ class VolumeClaims:
                 if is_path(name):
                     adoptions = [*_path_adoptions(view, name)]
                 else:
-                    adoptions = [*_adoptions(view, name), *_gather_folder(view, name, now)]
+                    adoptions = [
+                        *_adoptions(view, name),
+                        *_default_adoptions(view, name),
+                        *_gather_folder(view, name, now),
+                    ]
                 plan = ReconcilePlan([*reconciled, *adoptions, *uses])
                 for claim in claims:
                     if claim.evicts_tasks:
@@ -100,20 +108,30 @@ class VolumeClaims:
                 return plan
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
-                slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
+                slots = sorted({slot_key(task) for task in tasks if _has_unnamed(task)})
                 names = [name for task in tasks for name in claimable_names(task)]
                 return ReconcilePlan(others=[*names, *(("slot", slot) for slot in slots)])
             case ("slot", slot):
                 tasks = view.tasks.find("slot", slot)
-                return ReconcilePlan(
-                    [_adopt_unnamed(t.id) for t in tasks if unadopted(t) and keeps_unnamed(view, t)]
-                )
+                adoptions = [_adopt_unnamed(task.id) for task in tasks if unadopted(view, task)]
+                return ReconcilePlan(adoptions or [*_missed_claims(view, tasks, now)])
             case ("node", node_id):
                 return ReconcilePlan(
                     others=[claim.spec.name for claim in view.volume_claims.find("node", node_id)]
                 )
             case _:
                 return ReconcilePlan(others=list(self.all_keys(view)))
+
+
+def _has_unnamed(task: pb.Task) -> bool:
+    mounts = task.spec.container_spec.mounts
+    return bool(all_unnamed(task)) or any(m.type == pb.MOUNT_TYPE_VOLUME and not m.source for m in mounts)
+
+
+def _may_keep_unnamed(spec: pb.ServiceSpec) -> bool:
+    return spec.task_template.placement.pin_volumes or (
+        STACK_LABEL in spec.labels and not has_pin_choice(spec)
+    )
 
 
 def _facts_for_all_volumes(node: pb.Node) -> tuple[object, ...]:
@@ -156,6 +174,46 @@ def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
     for key in sorted(pinned):
         if len(nodes[key]) == 1 and claim_of(view, key) is None and claim_count(view) < CLAIMS_MAX:
             yield _claim(key, view.volume_claims.get(key.claim_id), nodes[key].pop())
+
+
+def _default_adoptions(view: Tables, name: str) -> Iterator[Edit]:
+    """Claims a database's volume where its server runs. Copies on other nodes stay in use as they are."""
+    tasks = [task for task in view.tasks.find("local_volume", name) if is_serving(view, task)]
+    if any(is_pinned(view, placement_of(view, task)) for task in tasks) or claim_count(view) >= CLAIMS_MAX:
+        return
+    databases = [t for t in tasks if is_desired_up(t) and not t.one_off and pins_by_default(view, t, name)]
+    # After a scale-down, it is not known yet which replica stays.
+    databases = [task for task in databases if _is_only_slot(view, task)]
+    # A backup tool that mounts the files at the same path looks like a database too.
+    for task in sorted(databases, key=lambda task: (not runs_server(task.spec.container_spec), task.id))[:1]:
+        for key in claimable_keys(view, task):
+            if key.name == name and claim_of(view, key) is None:
+                yield _claim(key, view.volume_claims.get(key.claim_id), task.node_id, task.service_name)
+
+
+def _is_only_slot(view: Tables, task: pb.Task) -> bool:
+    replicas = filter(is_desired, view.tasks.find("service", task.service_id))
+    return all(other.slot == task.slot for other in replicas)
+
+
+def _missed_claims(view: Tables, tasks: Sequence[pb.Task], now: datetime) -> Iterator[Edit]:
+    """Settles the claims of a slot's anonymous volumes that its newest task does not mount.
+
+    A claim that is newer than the task has data that its predecessor wrote at the last moment, so the task
+    is replaced. An older one was passed over as unwritten, or by an earlier release, and must not come back.
+    """
+    task = max((t for t in tasks if is_desired_up(t) and t.node_id), key=slot_order, default=None)
+    if task is None or not keeps_unnamed(view, task):
+        return
+    names = {volume.name for volume in all_unnamed(task)}
+    missed = [claim for claim in claims_for(view, task) if claim.spec.name not in names]
+    older = [claim for claim in missed if claim.created_at.ToNanoseconds() < task.created_at.ToNanoseconds()]
+    if is_running(task) and not placement_of(view, task).pin_volumes:
+        yield from map(_remove_if_unchanged, older)
+    targets = {volume.target for volume in task.unnamed_volumes}
+    awaited = {volume.name for volume in inherited_by(view, task) if volume.target not in targets}
+    if any(claim.spec.name in awaited for claim in missed if claim not in older):
+        yield force_replace(view, task, now)
 
 
 def _path_adoptions(view: Tables, path: str) -> Iterator[Edit]:
@@ -262,6 +320,11 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     is_absent = not is_there and (node is None or node.description.volumes.is_complete)
     if is_moving(claim):
         return None
+    if (database := view.services.by_name(claim.database)) is not None and not spec.released:
+        if is_pinned(view, database.spec.task_template.placement):
+            return _end_default(claim)
+        if not accepts_default_pins(database.spec) and not claim.pending_marks:
+            return _remove_if_unchanged(claim)
     if is_path(spec.name) and node is not None and is_shared(node, spec.name):
         # A shared path needs no claim. The node had not reported that mount yet, or the user has moved the
         # data there. But a user's claim says that a new path has the data, until a task has used it.
@@ -315,11 +378,21 @@ def _follow_rejoined_host(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
 
 
 @edit
-def _claim(tx: Transaction, key: VolumeKey, planned_claim: pb.VolumeClaim | None, node_id: str) -> None:
+def _claim(
+    tx: Transaction, key: VolumeKey, planned_claim: pb.VolumeClaim | None, node_id: str, database: str = ""
+) -> None:
     """Claims the volume for the node, unless a user or the scheduler has changed the claim meanwhile."""
     node = tx.get(pb.Node, node_id)
     if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == planned_claim:
-        write_claim(tx, key, node, has_data=True)
+        write_claim(tx, key, node, has_data=True, database=database)
+
+
+@edit
+def _end_default(tx: Transaction, planned_claim: pb.VolumeClaim) -> None:
+    """Makes a default claim an ordinary one."""
+    if tx.get(pb.VolumeClaim, planned_claim.id) == planned_claim:
+        with tx.edit(planned_claim) as changed:
+            changed.database = ""
 
 
 @edit
@@ -344,7 +417,7 @@ def _set_unused(tx: Transaction, claim_id: str, since: datetime | None) -> None:
 def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
     """Claims the task's unnamed volumes for its slot, unless a later task has its own at that path."""
     task = tx.get(pb.Task, task_id)
-    if task is None or not (volumes := unadopted(task)):
+    if task is None or not (volumes := unadopted(tx.view, task)):
         return
     view = tx.view
     node = tx.get(pb.Node, task.node_id)
@@ -353,11 +426,18 @@ def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
         return candidate.HasField("running_since"), slot_order(candidate)
 
     later = [other for other in view.tasks.find("slot", slot_key(task)) if rank(other) > rank(task)]
-    replaced = {v.target for other in later for v in other.status.container_status.unnamed_volumes}
+    replaced = {v.target for other in later for v in (*other.unnamed_volumes, *unadopted(view, other))}
     for volume in volumes:
         if node is None or volume.target in replaced or claim_count(view) >= CLAIMS_MAX:
             continue
-        owner = pb.UnnamedVolume(service=task.service_name, slot=task.slot, target=volume.target)
+        owner = pb.UnnamedVolume(
+            service=task.service_name, slot=task.slot, target=volume.target, image=volume.image
+        )
+        for claim in claims_for(view, task):
+            # Two overlapping tasks have each begun to write. Without a claim, `status` names the other.
+            is_rival = claim.created_at.ToNanoseconds() > task.created_at.ToNanoseconds()
+            if is_rival and claim.owner.target == volume.target and claim.spec.name != volume.name:
+                tx.delete(pb.VolumeClaim, claim.id)
         write_claim(tx, VolumeKey(volume.name), node, has_data=True, owner=owner)
     with tx.edit(task) as changed:
         changed.unnamed_volumes.extend(volumes)

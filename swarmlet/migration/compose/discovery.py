@@ -25,10 +25,10 @@ from swarmlet.rules.data.storage import Storage, is_data_path
 from swarmlet.rules.data.volumes import (
     ANONYMOUS,
     describe_claimed,
-    inherits_unnamed,
     is_local,
     is_path,
     local_mounts,
+    may_inherit_unnamed,
 )
 from swarmlet.store.volumes import ignores_claims
 
@@ -253,7 +253,7 @@ class Discovery:
                     PurePosixPath(target).is_relative_to(folder)
                     for folder in archive_targets(task.container_spec)
                 )
-                is_inherited = spec.mode.HasField("replicated") and inherits_unnamed(
+                is_inherited = spec.mode.HasField("replicated") and may_inherit_unnamed(
                     pb.Task(slot=slot), task.placement
                 )
                 if is_inherited and not is_inside:

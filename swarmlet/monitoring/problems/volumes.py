@@ -18,7 +18,7 @@ def volume_problems(
     nodes: Mapping[str, Row],
     claims: Iterable[Row],
 ) -> Iterator[Problem]:
-    """Yields at most one problem for each node and service. A claim settles which copy of a volume counts."""
+    """Yields at most one problem for each node and service. A user's claim settles which copy counts."""
     yield from (_unreported(node) for node in nodes.values() if node["hasUnreportedVolumes"])
     unnamed: defaultdict[str, list[Row]] = defaultdict(list)
     for node in nodes.values():
@@ -31,8 +31,11 @@ def volume_problems(
     ]
     if not at_risk:
         return
-    keys = {VolumeKey(claim["name"], claim["replica"]) for claim in claims if not claim["released"]}
-    claimed = {key.name for key in keys}
+    claims = [claim for claim in claims if not claim["released"]]
+    keys = {VolumeKey(claim["name"], claim["replica"]) for claim in claims}
+    images = {claim["name"]: claim["image"] for claim in claims}
+    default_hosts = {claim["name"]: claim["hostname"] for claim in claims if claim["isDefault"]}
+    claimed = {claim["name"] for claim in claims if not claim["isDefault"]}
     holders: defaultdict[str, list[str]] = defaultdict(list)
     for node in nodes.values():
         for name in node["volumes"]:
@@ -49,12 +52,14 @@ def volume_problems(
     for service in at_risk:
         tasks = tasks_of.get(service["id"], {}).values()
         unclaimed_volumes = [
-            volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed
+            volume
+            for volume in unnamed.get(service["name"], ())
+            if images.get(volume["name"]) not in ("", service["image"])
         ]
         candidates = chain(
             _superseded_in_use(service, tasks, nodes, keys),
             _unshared_folders(service, holders, users),
-            _unclaimed_volume_problems(service, tasks, nodes, holders, claimed),
+            _unclaimed_volume_problems(service, tasks, nodes, holders, claimed, default_hosts),
             _left_unnamed(service, unclaimed_volumes),
         )
         yield from islice(candidates, 1)
@@ -163,11 +168,20 @@ def _unclaimed_volume_problems(
     nodes: Mapping[str, Row],
     holders: Mapping[str, list[str]],
     claimed: set[str],
+    default_hosts: Mapping[str, str],
 ) -> Iterator[Problem]:
-    """Yields the unclaimed volumes that a task has left behind, or that one replica has on several nodes."""
+    """Yields the unclaimed volumes that a task has left behind, or that one replica has on several nodes.
+
+    `default_hosts` are the nodes where databases were pinned by default. Another copy may be the better one.
+    """
 
     def problem(severity: str, title: str, reason: str, volume: str, since: float = 0) -> Problem:
         remedy = f'Choose the copy to keep with "swarmlet volume claim {volume} NODE".'
+        if host := default_hosts.get(volume):
+            remedy = (
+                f'To keep the copy on {host}: "swarmlet volume claim {volume} {host}". '
+                f'To change to another: "swarmlet volume claim --force {volume} NODE".'
+            )
         if service["replicas"] != 1:
             remedy = f'"swarmlet volume ls --filter name={volume}" shows where the data is.'
         return Problem(severity, "volume", service["id"], title, reason, since, remedy)
@@ -193,6 +207,6 @@ def _unclaimed_volume_problems(
                 title = f"Volume {name} of {service['name']} is on {len(holders[name])} nodes"
                 reason = (
                     f"Each has its own data: {', '.join(sorted(holders[name])[:10])}. "
-                    "The task sees that of the node where it happens to start."
+                    "The task sees only that of its node."
                 )
                 yield problem(WARNING, title, reason, name)

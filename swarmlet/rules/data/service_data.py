@@ -15,7 +15,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import name_for, storages
-from swarmlet.rules.data.volumes import VolumeKey, local_mounts, mount_key
+from swarmlet.rules.data.volumes import VolumeKey, local_mounts, may_inherit_unnamed, mount_key
 
 NO_BACKUP_LABEL = "swarmlet.no-backup"
 """A service label that lists the container paths, separated by commas, whose volumes need no backup."""
@@ -64,7 +64,7 @@ def service_data(service: pb.Service, tasks: Sequence[pb.Task] = ()) -> list[Dat
                 is_saved = index == 0 and is_writable and kind is not DataKind.FOLDER
             elif kind is DataKind.ANONYMOUS:
                 # Without pinning, the slot's next task leaves the volume behind.
-                is_saved = spec.HasField("backup") and placement.pin_volumes
+                is_saved = spec.HasField("backup") and may_inherit_unnamed(pb.Task(slot=1), placement)
             else:
                 is_saved = spec.HasField("backup") and kind is not DataKind.PATH
             is_needed = is_writable and needs_backup(spec, target)

@@ -190,13 +190,19 @@ def _path_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
     ]
 
 
+def all_unnamed(task: pb.Task) -> list[pb.UnnamedVolume]:
+    """Returns the anonymous volumes that the task has inherited or reported; one may be listed twice."""
+    status = task.status.container_status
+    return [*task.unnamed_volumes, *status.unnamed_volumes, *status.written_volumes]
+
+
 def unnamed_storages(task: pb.Task, node: pb.Node | None = None) -> list[Storage]:
     """Returns the anonymous volumes in which the task keeps data. Only its node knows those of the image.
 
     If `node` is given, the volumes that it reports as unwritten are left out.
     """
     unwritten = node.description.volumes.unwritten if node is not None else ()
-    volumes = (*task.unnamed_volumes, *task.status.container_status.unnamed_volumes)
+    volumes = all_unnamed(task)
     targets = {
         volume.target for volume in volumes if is_data_path(volume.target) and volume.name not in unwritten
     }

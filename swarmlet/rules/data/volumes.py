@@ -195,7 +195,14 @@ def inherits_unnamed(task: pb.Task, placement: pb.Placement) -> bool:
     Only the service's own `pin_volumes` counts. The swarm's default would bind every service whose image
     declares a volume to one node.
     """
-    return placement.pin_volumes and task.slot > 0 and not task.one_off and not task.HasField("job_iteration")
+    return placement.pin_volumes and may_inherit_unnamed(task, placement)
+
+
+def may_inherit_unnamed(task: pb.Task, placement: pb.Placement) -> bool:
+    """Whether the task is a replica whose service has not chosen to do without pinned volumes."""
+    is_replica = task.slot > 0 and not task.one_off and not task.HasField("job_iteration")
+    is_allowed = placement.pin_volumes if placement.HasField("pin_volumes") else not placement.sticky_volumes
+    return is_replica and is_allowed
 
 
 def volume_names(task: pb.Task) -> list[str]:

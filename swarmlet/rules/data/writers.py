@@ -5,11 +5,13 @@ Two database servers on one directory destroy it, and their lock files do not re
     a second writer by          | single_writer is true | a known database          | other local volumes
     ----------------------------+-----------------------+---------------------------+--------------------
     more replicas               | is refused            | is refused if it has data | gets a warning
+    a replica on the same files | is refused            | waits                     | gets a warning
     an update or a rollback     | old task stops first  | old task stops first      | follows the order
     `service run` of its server | is refused            | is refused                | gets a warning
     a program that it excludes  | waits                 | waits                     | excludes none
 
-The rows are decided by `second_writer_refusal`, `why_one_writer`, `rerun_refusal` and `Program.excludes`.
+The rows are decided by `second_writer_refusal`, `Program.excludes_replica`, `why_one_writer`,
+`rerun_refusal` and `Program.excludes`.
 `guarded_mounts` returns the data of the first two columns. With `single_writer` set to false, several writers
 are intended, and nothing is refused or delayed.
 """
@@ -23,7 +25,7 @@ from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.modes import is_global
+from swarmlet.api.modes import is_global, is_job
 from swarmlet.rules.data.data_directories import DataDirectory, data_directory, database_mounts
 from swarmlet.rules.data.database_programs import (
     image_keys,
@@ -42,6 +44,7 @@ from swarmlet.rules.data.storage import (
     storages,
 )
 from swarmlet.rules.data.volumes import (
+    LOCAL_DRIVERS,
     bound_path,
     describe_claimed,
     describe_volumes,
@@ -68,7 +71,7 @@ def second_writer_refusal(
 
     `before` is None for a new service. Data that its tasks share already does not count, so that services
     from earlier releases remain changeable. A database without `single_writer` may also begin with several
-    replicas, as clusters in Docker's stack files do: that only gets a warning.
+    replicas, as clusters in Docker's stack files do: the scheduler keeps those apart.
     """
     if allows_writers(spec):
         return ""
@@ -124,11 +127,12 @@ def second_writer_warning(
     task = spec.task_template
     if task.placement.single_writer or allows_writers(spec) or second_writer_refusal(spec, before, nodes):
         return ""
-    already_shared_names = set() if before is None else _shared(before, _written_mounts(before), nodes)
+    harmless_names = set() if before is None else _shared(before, _written_mounts(before), nodes)
+    harmless_names |= kept_apart(spec)
     on_servers = [mount for mount in guarded_mounts(spec, task) if is_on_file_server(mount, nodes)]
-    if names := _shared(spec, on_servers, nodes) - already_shared_names:
+    if names := _shared(spec, on_servers, nodes) - harmless_names:
         data = _describe_data(names)
-    elif names := _shared(spec, _volume_mounts(task), nodes) - already_shared_names:
+    elif names := _shared(spec, _volume_mounts(task), nodes) - harmless_names:
         data = f"local {describe_volumes(names)}"
     else:
         return ""
@@ -136,6 +140,19 @@ def second_writer_warning(
         f"with {_describe_tasks(spec.mode)}, several tasks of service {spec.name} may write to the same "
         f"{data}, {_RISK}. A name such as data-{{{{.Task.Slot}}}} gives each replica its own. {_choice(spec)}"
     )
+
+
+def kept_apart(spec: pb.ServiceSpec) -> set[str]:
+    """Returns the source of the mount in which the scheduler lets no two replicas open the same database."""
+    database = data_directory(spec.task_template, is_database=bool(spec.backup.database))
+    if database is None or is_job(spec.mode) or not is_built_in(database.mount):
+        return set()
+    return {Storage.of(database.mount).source}
+
+
+def is_built_in(mount: pb.Mount) -> bool:
+    """Whether no plugin provides the mount. A plugin's volume may or may not be the same on all nodes."""
+    return mount.volume_options.driver_config.name in LOCAL_DRIVERS
 
 
 def allows_writers(spec: pb.ServiceSpec) -> bool:
@@ -376,6 +393,12 @@ class Program:
         if has_single_writer and not is_one_project:
             return True
         return self._has_files_like(other) or other._has_files_like(self)
+
+    def excludes_replica(self, other: Program) -> bool:
+        """Whether two replicas of one service must not open the same files: both are the same database."""
+        if self._database is None or other._database is None:
+            return False
+        return self._database.instance == other._database.instance
 
     def _is_server_of(self, other: Program) -> bool:
         """Whether this is a one-off task that runs a server, and `other` is a replica of its service."""

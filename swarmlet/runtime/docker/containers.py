@@ -280,11 +280,11 @@ class Containers:
             container.vanished()
         self._containers.pop(task_id, None)
 
-    def watch_data(self, container: Container) -> None:
-        """Reports the unnamed volumes that a running container has not written to."""
+    def watch_data(self, container: Container, on_write: Callable[[str], None]) -> None:
+        """Reports the unnamed volumes that a running container has not written to, and each first write."""
         if container.inspected.get("Mounts"):
             self._background.spawn(
-                self.unnamed_volumes.watch(container.inspected, lambda: container.is_running)
+                self.unnamed_volumes.watch(container.inspected, lambda: container.is_running, on_write)
             )
 
     def report_data(self, task: pb.Task, container: Container) -> None:

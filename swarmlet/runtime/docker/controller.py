@@ -58,7 +58,12 @@ from swarmlet.runtime.docker.networks.engine_networks import NetworkEndpoint, on
 from swarmlet.runtime.docker.networks.hosts_file import hidden
 from swarmlet.runtime.docker.signals import Signals
 from swarmlet.runtime.docker.volumes.checks import other_writer, reconcile_volumes, reject_superseded
-from swarmlet.runtime.docker.volumes.unnamed_volumes import inside_project_files, reported, with_inherited
+from swarmlet.runtime.docker.volumes.unnamed_volumes import (
+    inside_project_files,
+    reported,
+    with_inherited,
+    written_names,
+)
 from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.runtime.task_files import TaskFile, has_files
 from swarmlet.util.task_set import first_of, run_to_completion
@@ -87,8 +92,9 @@ class DockerController(Controller):
         self._signals = Signals(runtime, task)
         self._shielded: asyncio.Task[Any] | None = None
         reported_before = {volume.target for volume in task.status.container_status.unnamed_volumes}
-        self._renewed = inside_project_files(task) - reported_before
-        """The targets of unnamed volumes that are not passed on."""
+        self._seeded = inside_project_files(task) - reported_before
+        """The targets of the unnamed volumes that uncover the image's files."""
+        self._written = {volume.name for volume in task.status.container_status.written_volumes}
         self._image_fingerprint = task.status.container_status.image_fingerprint
         self._files: list[TaskFile] = []
         self._is_replaceable = task.status.state < pb.TASK_STATE_STARTING
@@ -157,7 +163,7 @@ class DockerController(Controller):
             else:
                 container.may_run = not self._is_replaceable
                 await self._restore_files()
-            self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
+            self._seeded = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
             if len(endpoints) > 1:
                 async with self._start_permit():
                     await self._run_shielded(self._runtime.networks.connect(container.id, endpoints))
@@ -218,10 +224,21 @@ class DockerController(Controller):
             self._begun.set()
         with engine_errors(TaskFailed):
             await self._query(partial(self._read_details, container))
-        self._runtime.watch_data(container)
+        self._runtime.watch_data(container, self._report_write)
         await self._runtime.oom_adjuster.add(self._task, container.id, container.inspected)
         if container.health:
             await self._until_healthy(container)
+
+    def _report_write(self, name: str) -> None:
+        if name not in self._written:
+            self._written.add(name)
+            self._progress("")
+
+    async def _find_last_writes(self) -> None:
+        """Completes `_written` before the task's end is reported: its replacement is placed right then."""
+        container = self._runtime.container(self._task.id)
+        if container is not None and not self._is_replaceable:
+            self._written |= await written_names(container.inspected, self._written)
 
     async def _read_details(self, container: Container) -> None:
         """Reads the started container's pid, addresses, published ports and image."""
@@ -308,14 +325,13 @@ class DockerController(Controller):
 
     async def shutdown(self) -> None:
         with self._waiting_for("the Docker Engine to stop its container"), engine_errors(TaskFailed):
-            container = await self._begin_stop()
-            if container is None:
-                return
-            if not self._has_stop_signal and await self._signals.send_stop_signal(container):
-                self._begin_grace_period()
-            if self._has_stop_signal:
-                await self._wait_for_exit(container)
-            await self._kill(container)
+            if (container := await self._begin_stop()) is not None:
+                if not self._has_stop_signal and await self._signals.send_stop_signal(container):
+                    self._begin_grace_period()
+                if self._has_stop_signal:
+                    await self._wait_for_exit(container)
+                await self._kill(container)
+        await self._find_last_writes()
 
     async def terminate(self) -> None:
         with self._waiting_for("the Docker Engine to stop its container"), engine_errors(TaskFailed):
@@ -366,13 +382,15 @@ class DockerController(Controller):
         if container is None:
             return None
         is_template = "{{" in self._task.spec.container_spec.hostname
+        volumes = reported(self._task, container.inspected, self._seeded, self._written)
         return pb.ContainerStatus(
             container_id=container.id,
             pid=container.pid,
             hostname=container.inspected.get("Config", {}).get("Hostname") if is_template else "",
             image_fingerprint=self._image_fingerprint,
             exit_code=container.exit_code or 0,
-            unnamed_volumes=reported(self._task, container.inspected, self._renewed),
+            unnamed_volumes=volumes.unnamed_volumes,
+            written_volumes=volumes.written_volumes,
             oom_kills=container.oom.kills(self._task.status.container_status.oom_kills),
         )
 
@@ -444,6 +462,7 @@ class DockerController(Controller):
 
     async def _raise_for_end(self) -> None:
         container = await self._require_container()
+        await self._find_last_writes()
         with engine_errors(TaskFailed):
             await self._query(partial(docker_exits.raise_for_end, self._runtime.engine, container))
 

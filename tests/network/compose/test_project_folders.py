@@ -253,6 +253,31 @@ services:
             stored = node.inside("web", f"echo {version} >>/app/stored/rows; cat /app/stored/rows")
         assert stored.split() == ["1", "2"]
 
+    def test_writes_over_an_image_s_files_are_passed_on_until_the_image_changes(self, lab, project):
+        script = "busybox mkdir -p /app/media /app/vendor; >/app/media/default; >/app/vendor/library"
+        for version in ("1", "2"):
+            build = f"docker run --network none --name s{version} --entrypoint sh base:1 -c '{script}'"
+            for host in ("manager1", "worker1"):
+                lab.lab("exec", host, "--", "sh", "-c", f"{build} && docker commit s{version} seed:{version}")
+
+        def files(version, code):
+            volumes = [".:/app", "/app/media", "/app/vendor"]
+            web = f"image: 'seed:{version}', entrypoint: [busybox], command: sleep 3600, volumes: {volumes}"
+            return {"compose.yaml": QUICK + f"services: {{web: {{<<: *quick, {web}}}}}", "code": code}
+
+        seeded = project("seeded", {})
+        seeded.up(files(1, "a"))
+        seeded.inside("web", ">/app/vendor/cache")
+        seeded.up(files(2, "a"))
+        seeded.inside("web", "echo upload >/app/media/new")
+        lab.swarmlet("service", "restart", "seeded_web")
+        seeded.up(files(2, "b"))
+        assert seeded.inside("web", "cat /app/media/new") == "upload"
+
+        assert "would get an empty volume at /app/media" in seeded.up(files(1, "b"), fails=True)
+        seeded.up(flags=["--allow-data-loss"])
+        assert seeded.inside("web", "busybox ls /app/media") == "default"
+
 
 @pytest.mark.parametrize("old_lab", [WITHOUT_OWNERS], indirect=True)
 def test_a_non_interactive_up_keeps_tasks_and_data_of_projects_without_ownership_lists(old_lab, tmp_path):

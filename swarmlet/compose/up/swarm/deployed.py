@@ -91,7 +91,11 @@ def find_deployed(
         },
         sources={source: partial(_has_files, mounts, read_config) for source, mounts in references.items()},
         folders=folders,
-        unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
+        unnamed={
+            (v.unnamed.service, v.unnamed.target): v.name
+            for v in volumes
+            if v.claim.HasField("owner") and not v.claim.owner.image
+        },
         obstacle=_obstacle(nodes),
         archives={source: partial(_archives, mounts, read_config) for source, mounts in references.items()},
         remote_volumes=_remote_volumes(nodes),

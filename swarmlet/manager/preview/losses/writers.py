@@ -22,6 +22,7 @@ from swarmlet.rules.data.volumes import written_volumes
 from swarmlet.rules.data.writers import (
     allows_writers,
     guarded_mounts,
+    kept_apart,
     rollout_configs,
     second_writer_refusal,
     second_writer_warning,
@@ -80,6 +81,7 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
     used = {(task.node_id, path) for task in filter(is_desired, present) for path in written_paths(task)}
     was_alone = current is None or current.spec.mode.replicated.replicas <= 1
     is_refused = second_writer_refusal(spec, None if current is None else current.spec, trial.before.nodes)
+    guarded_paths = kept_apart(spec)
     visited_paths: set[tuple[str, str]] = set()
     for slot in outcome.successor_ids:
         task = trial.successor(outcome, slot) or pb.Task()
@@ -91,7 +93,7 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
             has_data = filled_at(trial.before, path, task.node_id) is not None
             is_new = (task.node_id, path) not in used
             for other in _other_writers(trial, task, path):
-                if other.name == spec.name and was_alone and not is_refused:
+                if other.name == spec.name and was_alone and not (is_refused or path in guarded_paths):
                     text = f"several tasks of service {spec.name} would write to {storage}, {_RISK}"
                     yield _loss(
                         spec, text, f"use one replica, or {_how_to_allow_writers(spec)}", has_data=has_data

@@ -35,6 +35,27 @@ KEPT_MAX = 100
 """The most volumes that a node keeps, not counting those of pinned services."""
 REPORTED_MAX = 32
 """The most volumes that are reported for one container."""
+_DEPENDENCY_FOLDERS = frozenset(
+    [
+        "node_modules",
+        "bower_components",
+        "vendor",
+        "site-packages",
+        "venv",
+        ".venv",
+        "__pycache__",
+        "bundle",
+        ".bundle",
+        ".yarn",
+        ".gradle",
+        "deps",
+        "_build",
+        ".next",
+        ".nuxt",
+        ".svelte-kit",
+        ".angular",
+    ]
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -48,44 +69,54 @@ class UnnamedVolumes:
     async def record(self, task: pb.Task, container: Mapping[str, Any]) -> set[str]:
         """Records the task as the owner of its new container's volumes. Raises SwarmletError.
 
-        Returns the targets of those that only uncover the image's files in a mount of the project's, as for
-        `node_modules`. Passed on, they would hide the files of the next image.
+        Returns the targets of the seeded ones: new volumes that uncover the image's files in a mount of the
+        project's, as for `node_modules`. Passed on, they would hide the files of the next image.
         """
         is_pinned = inherits_unnamed(task, task.spec.placement)
         inherited = {volume.name for volume in task.unnamed_volumes}
         mounts = list(_mounts(container, inherited))
         inside = inside_project_files(task)
-        renewed = set()
+        seeded = set()
         for mount in mounts:
             record = _record(container, mount)
-            is_inside = record.target in inside and record.name not in inherited
-            if is_inside and await asyncio.to_thread(_has_files, mount["Source"]):
-                renewed.add(record.target)
-            record.is_pinned = is_pinned and record.target not in renewed
-            record.has_data = record.name in inherited
+            if record.name in inherited:
+                earlier, _ = await asyncio.to_thread(volume_files.read_record, _volume(mount))
+                if earlier is not None and earlier.is_pinned and not earlier.has_data:
+                    # The time of that record still tells whether any task has written there.
+                    continue
+                record.is_pinned = record.has_data = True
+                record.image = earlier.image if earlier is not None else ""
+            elif record.target in inside and await asyncio.to_thread(_has_files, mount["Source"]):
+                seeded.add(record.target)
+                record.image = task.spec.container_spec.image
+            else:
+                record.is_pinned = is_pinned
             # A daemon that may not use the engine's files leaves these volumes to the engine.
             with suppress(OSError):
                 await asyncio.to_thread(volume_files.write_record, _volume(mount), record)
-        if mounts and is_pinned:
+        if mounts and (is_pinned or inherited):
             await self._inventory.refresh()
-        return renewed
+        return seeded
 
-    async def watch(self, container: Mapping[str, Any], is_running: Callable[[], bool]) -> None:
-        """Reports the container's volumes as unwritten, until it writes there or ends."""
+    async def watch(
+        self, container: Mapping[str, Any], is_running: Callable[[], bool], on_write: Callable[[str], None]
+    ) -> None:
+        """Reports the container's volumes as unwritten, until it writes there or ends.
+
+        Calls `on_write` with the name of each volume that gets data.
+        """
 
         async def watch(volume: Json) -> None:
             """Reports the volume as unwritten, and polls it until the task writes to it or ends."""
-            record, recorded_ns = await asyncio.to_thread(volume_files.read_record, volume)
             clock = asyncio.get_running_loop().time
-            check_seconds = 0.0
             try:
-                while is_running() and not (record and record.has_data):
-                    await asyncio.sleep(pause_after(check_seconds))
+                while is_running():
                     began = clock()
-                    if await archives.has_newer_file(volume_files.data_path(volume), recorded_ns):
+                    if await _is_written(volume):
+                        on_write(volume["Name"])
                         return
-                    check_seconds = clock() - began
                     self._inventory.set_unwritten(volume["Name"], True)
+                    await asyncio.sleep(pause_after(clock() - began))
             finally:
                 self._inventory.set_unwritten(volume["Name"], False)
 
@@ -208,16 +239,53 @@ def _has_files(directory: str) -> bool:
     return any(set(files) - PLACEHOLDERS for _, _, files in os.walk(directory))
 
 
+async def written_names(container: Mapping[str, Any], known_names: Collection[str]) -> set[str]:
+    """Returns the container's other volumes with data. Dependencies are skipped: they take long to read."""
+    names = set()
+    for mount in _mounts(container):
+        if mount["Name"] in known_names or _has_dependencies(mount["Destination"]):
+            continue
+        with suppress(SwarmletError, OSError):
+            if await _is_written(_volume(mount)):
+                names.add(mount["Name"])
+    return names
+
+
+async def _is_written(volume: Json) -> bool:
+    """Whether a task has written to the volume. Raises SwarmletError or OSError."""
+    record, recorded_ns = await asyncio.to_thread(volume_files.read_record, volume)
+    if record is not None and record.has_data:
+        return True
+    return await archives.has_newer_file(volume_files.data_path(volume), recorded_ns)
+
+
 def reported(
-    task: pb.Task, container: Mapping[str, Any], renewed: Collection[str] = ()
-) -> list[pb.UnnamedVolume]:
-    """The container's unnamed volumes, for its task's status; not new ones at the `renewed` targets."""
+    task: pb.Task, container: Mapping[str, Any], seeded: Collection[str], written: Collection[str]
+) -> pb.ContainerStatus:
+    """Returns a status with the container's unnamed volumes, and those of them that are `written`.
+
+    A volume at a `seeded` target counts only once it is written, and never if it has dependencies.
+    """
     inherited = {volume.name for volume in task.unnamed_volumes}
-    mounts = (
-        m for m in _mounts(container, inherited) if m["Name"] in inherited or m["Destination"] not in renewed
-    )
-    volumes = [pb.UnnamedVolume(name=mount["Name"], target=mount["Destination"]) for mount in mounts]
-    return sorted(volumes, key=lambda volume: volume.target)[:REPORTED_MAX]
+    mounts = sorted(_mounts(container, inherited), key=lambda mount: mount["Destination"])
+    status = pb.ContainerStatus()
+    for mount in mounts:
+        volume = pb.UnnamedVolume(name=mount["Name"], target=mount["Destination"])
+        if volume.target not in seeded:
+            status.unnamed_volumes.append(volume)
+        elif _has_dependencies(volume.target):
+            continue
+        else:
+            volume.image = task.spec.container_spec.image
+        if volume.name in written:
+            status.written_volumes.append(volume)
+    del status.unnamed_volumes[REPORTED_MAX:], status.written_volumes[REPORTED_MAX:]
+    return status
+
+
+def _has_dependencies(target: str) -> bool:
+    """Whether the path names a folder that package managers and build tools fill, and can fill again."""
+    return posixpath.basename(target) in _DEPENDENCY_FOLDERS
 
 
 def with_inherited(mounts: list[Json], task: pb.Task) -> list[Json]:

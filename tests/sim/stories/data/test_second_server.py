@@ -22,6 +22,7 @@ ON_ONE_NODE = "service create --no-resolve-image --constraint node.hostname==w0"
 POSTGRES = "--mount source=data,target=/var/lib/postgresql/data"
 REDIS = "--mount source=data,target=/data"
 EXPORT = "volume-opt=type=nfs,volume-opt=o=addr=nas.invalid,volume-opt=device=:/exports/db"
+SHARING = "--single-writer=false"
 BOUND = "volume-opt=type=none,volume-opt=o=bind,volume-opt=device=/srv/db"
 
 
@@ -384,3 +385,66 @@ async def test_compose_run_protects_a_data_directory_that_also_has_files_of_the_
     result = await operator.run(f"{project} run --interactive=false --pull=never db")
 
     assert (result.status, "Read-only" in result.stderr) == (0, operator.case["read_only"]), result.stderr
+
+
+def replica_hosts(operator):
+    view = operator._view
+    return sorted(view.hostname(task.node_id) for task in view.tasks if is_running(task))
+
+
+@story(
+    on_workers,
+    {"mount": "source=data"},
+    {"mount": "source=data", "remedy": "--mount-add 'source=data-{{.Task.Slot}},target=/var/lib/mysql'"},
+    {"mount": f"source=data,{EXPORT}", "nodes": "node.role==worker"},
+    {"mount": f"'source=data-{{{{.Task.Slot}}}},{BOUND}'"},
+    {"mount": "type=bind,source=/srv/db"},
+)
+async def test_a_replica_of_a_database_waits_while_another_has_its_files_open(operator):
+    nodes = operator.case.get("nodes", "node.hostname==w0")
+    flags = f"--replicas 2 --constraint {nodes} --mount {operator.case['mount']},target=/var/lib/mysql"
+
+    created = await operator.run(f"service create --no-resolve-image --name db {flags} mysql:8")
+    assert running(operator) == ["db"]
+    assert created.status == 0 and "--single-writer=false" in created.stderr, created.stderr
+    assert "can destroy a database" not in created.stderr
+
+    await operator.run("service restart db")
+    assert running(operator) == ["db"]
+
+    assert (await operator.run(f"service update {operator.case.get('remedy', SHARING)} db")).status == 0
+    assert running(operator) == ["db", "db"]
+
+
+@story(
+    on_workers,
+    {"flags": "--mount 'source=data-{{.Task.Slot}},target=/var/lib/mysql'"},
+    {"flags": "--mount 'type=bind,source=/srv/{{.Task.ID}},target=/var/lib/mysql'"},
+    {"flags": "--mount source=data,target=/db --env 'PGDATA=/db/{{.Task.Slot}}'"},
+    {"flags": "--mount source=data,target=/var/lib/mysql,readonly"},
+    {"flags": "--mount source=data,target=/uploads"},
+)
+async def test_replicas_without_a_common_database_share_a_node(operator):
+    await operator.run(f"{ON_ONE_NODE} --name db --replicas 2 {operator.case['flags']} ok:1")
+
+    assert running(operator) == ["db", "db"]
+
+
+@story(on_workers)
+async def test_replicas_of_a_database_take_free_nodes_against_their_preference(operator):
+    await operator.run("node update --availability active m0")
+    for name, zone in (("w0", "a"), ("w1", "b"), ("w2", "b"), ("m0", "b")):
+        await operator.run(f"node update --label-add zone={zone} {name}")
+    flags = f"--replicas 4 --placement-pref spread=node.labels.zone {POSTGRES}"
+
+    await operator.run(f"service create --no-resolve-image --name db {flags} postgres:17")
+    assert replica_hosts(operator) == ["m0", "w0", "w1", "w2"]
+    assert (await operator.run("service restart db")).status == 0
+    assert replica_hosts(operator) == ["m0", "w0", "w1", "w2"]
+
+    await operator.run("node update --availability drain w1")
+    await asyncio.sleep(60)
+    assert replica_hosts(operator) == ["m0", "w0", "w2"]
+    await operator.run("node update --availability active w1")
+    await asyncio.sleep(10)
+    assert replica_hosts(operator) == ["m0", "w0", "w1", "w2"]

@@ -96,10 +96,10 @@ async def test_a_stored_service_with_two_writers_remains_changeable(database):
 
 @pytest.mark.parametrize("database", ["recognized"], indirect=True)
 @pytest.mark.parametrize("storage", ["nfs volume", "shared path"])
-async def test_a_new_database_with_two_replicas_on_a_file_server_gets_a_warning(database):
+async def test_a_new_database_with_two_replicas_on_a_file_server_is_left_to_the_scheduler(database):
     response = await a_fixture().control.create_service(pb.CreateServiceRequest(spec=scaled(database, 2)))
 
-    assert any("can destroy a database" in warning for warning in response.warnings)
+    assert not any("can destroy a database" in warning for warning in response.warnings)
 
 
 @pytest.mark.parametrize("command", [[], ["sh", "-c", "exec mysqld"]], ids=str)

@@ -1,10 +1,14 @@
 """Pinned tasks run where their volumes are, or not at all."""
 
+from copy import deepcopy
+
 import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.manager.volumes.claims import VolumeClaims
 from swarmlet.rules.data.volumes import VolumeKey, expected_node_id
+from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import way_off_node, write_claim
 from tests.builders import GIB, a_global_service
 from tests.unit.manager.harness import Cluster
@@ -49,6 +53,23 @@ def test_a_task_waits_indefinitely_for_the_node_with_its_claimed_volume(cluster,
     cluster.set_node(node(cluster, home), state=pb.NODE_STATE_READY, availability=pb.NODE_AVAILABILITY_ACTIVE)
     cluster.run(5)
     assert places(cluster) == [home]
+
+
+def test_a_database_that_is_scaled_down_is_not_pinned_before_its_other_replicas_are_told_to_stop(cluster):
+    service = a_user(pin=None, replicas=3)
+    service.spec.task_template.container_spec.mounts[0].target = "/var/lib/mysql"
+    start(cluster, service)
+    scaled = deepcopy(cluster.view.services.by_name("db"))
+    scaled.spec.mode.replicated.replicas = 1
+    view = Tables()
+    for value in (scaled, *cluster.view.clusters, *cluster.view.nodes, *cluster.view.tasks):
+        view.table_for(value).put(value)
+
+    assert VolumeClaims().plan(view, "data", scaled.created_at.ToDatetime()).edits == []
+
+    change(cluster, cluster.view.services.by_name("db"), lambda stored: stored.spec.CopyFrom(scaled.spec))
+    cluster.run(5)
+    assert list(claims(cluster).values()) == places(cluster)
 
 
 def test_task_waits_while_its_node_is_full(cluster):

@@ -387,6 +387,58 @@ async def test_the_next_daemon_reports_the_same_anonymous_volumes_in_a_projects_
     assert reported() == ["/app/uploads"]
 
 
+@on_a_node
+async def test_writes_to_anonymous_volumes_are_reported_at_the_latest_with_the_end_of_the_task(
+    node, tmp_path
+):
+    folders = {name: tmp_path / name / "_data" for name in ("early", "late", "idle", "node_modules")}
+    for folder in folders.values():
+        folder.mkdir(parents=True)
+        (folder / "seed").touch()
+    mounts = [
+        {
+            "Name": str(i) * 64,
+            "Destination": f"/app/{name}",
+            "Source": str(path),
+            "Driver": "local",
+            "RW": True,
+        }
+        for i, (name, path) in enumerate(folders.items())
+    ]
+
+    async def serve(request):
+        response = await node.engine.serve(request)
+        if request.path == "/containers/create":
+            node.engine.containers[response["Id"]]["Mounts"] = mounts
+        return response
+
+    def write(name):
+        """Writes until the file's time is later than the record's: the kernel's clock is coarse."""
+        record, file = folders[name].with_name("swarmlet-owner.json"), folders[name] / "new"
+        while not file.exists() or file.stat().st_ctime_ns <= record.stat().st_ctime_ns:
+            file.write_text("data")
+
+    def written():
+        volumes = node.statuses[task.id].container_status.written_volumes
+        return {volume.target: volume.image for volume in volumes}
+
+    node.transport.serve = serve
+    with mock.patch.object(unnamed_volumes, "archive_targets", return_value={"/app"}):
+        task = await node.run(
+            mounts=[{"type": pb.MOUNT_TYPE_VOLUME, "target": m["Destination"]} for m in mounts]
+        )
+        write("node_modules")
+        write("early")
+        assert await node.until(written)
+        assert written() == {"/app/early": task.spec.container_spec.image}
+
+        write("late")
+        node.engine.exit(node.program(task).container, 1)
+        assert await node.until(lambda: node.statuses[task.id].state == pb.TASK_STATE_FAILED)
+
+    assert sorted(written()) == ["/app/early", "/app/late"]
+
+
 def damage_image(node, name):
     """Lists an image that cannot be inspected, as after a power loss during its pull."""
 
