@@ -133,6 +133,7 @@ class Agent:
         self._probe_paths = probe_paths
         self._table_changed = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
+        self._watched_paths: list[str] = []
         self._period_seconds = 0.0
         self._period_changed = asyncio.Event()
         self._departure: pb.Departure | None = None
@@ -529,6 +530,10 @@ class Agent:
         self._period_seconds = info.heartbeat_period_ns / 1e9
         self._period_changed.set()
         self._meter.measure(info.measured_service_ids, info.measure_interval_ns / 1e9)
+        if info.watched_paths != self._watched_paths:
+            self._watched_paths = list(info.watched_paths)
+            self._runtime.watch_paths(self._watched_paths)
+            self.describe_again()
         if self._on_session is not None:
             self._on_session(info)
 

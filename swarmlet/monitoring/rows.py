@@ -21,6 +21,8 @@ from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.https.routes.options import option_texts
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.data.backup_coverage import data_volumes
+from swarmlet.rules.data.created_paths import created_paths
+from swarmlet.rules.data.folder_writes import has_several_tasks, is_on_host_network, needs_own_nodes
 from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.volumes import describe_mark, volume_names
 from swarmlet.rules.nodes.copies import describe_copies
@@ -107,6 +109,9 @@ def node_row(node: pb.Node) -> Row:
         "volumes": list(described.volumes.names),
         "hasUnreportedVolumes": is_cut(described.volumes),
         "folders": {folder.name: folder.is_written for folder in described.volumes.folders},
+        "folderWrites": {folder.name: folder.writes for folder in described.volumes.folders},
+        "filledPaths": list(described.volumes.filled_paths),
+        "emptyPaths": list(described.volumes.empty_paths),
         "superseded": {mark.name: describe_mark(mark) for mark in described.volumes.superseded},
         "unnamed": [
             {
@@ -189,6 +194,9 @@ def service_row(service: pb.Service) -> Row:
         "configs": [config.config_id for config in container.configs],
         "volumes": _written_volumes(service),
         "ignoresClaims": ignores_claims(template.placement),
+        "hasSeveralTasks": has_several_tasks(spec.mode),
+        "needsOwnNodes": needs_own_nodes(spec),
+        "createdPaths": created_paths(spec),
         "cpuLimit": resources.limits.nano_cpus / 1e9,
         "memoryLimit": resources.limits.memory_bytes,
         "cpuReserved": resources.reservations.nano_cpus / 1e9,
@@ -289,6 +297,7 @@ def task_row(task: pb.Task) -> Row:
         "movesFrom": task.moves_from,
         "oneOff": word_of(pb.OneOff, task.one_off),
         "volumes": volume_names(task),
+        "isOnHostNetwork": is_on_host_network(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
     }
     if is_running(task) and status.health_error:

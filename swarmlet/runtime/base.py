@@ -251,6 +251,9 @@ class Runtime(Protocol):
     async def disk_space(self) -> pb.Disk | None:
         """The present state of the engine's disk; None without one. Raises SwarmletError."""
 
+    def watch_paths(self, paths: Sequence[str]) -> None:
+        """Sets the paths of the host of which `describe` says whether they have files."""
+
     def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:

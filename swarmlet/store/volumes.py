@@ -397,6 +397,30 @@ def write_claim(
         changed.pending_marks.extend(_pending_marks(tx, claim, spec)[-PENDING_MARKS_MAX:])
 
 
+def split_marks(
+    view: Tables, claim: pb.VolumeClaim, evicted: Sequence[pb.Task]
+) -> list[pb.PendingVolumeMark]:
+    """Returns the marks for the other copies of a split folder, once a user has chosen one with this claim.
+
+    A copy stays current if a task will continue to use it. The tasks `evicted` will not.
+    """
+    spec, evicted_ids = claim.spec, {task.id for task in evicted}
+    staying = (task for task in view.tasks.find("local_volume", spec.name) if task.id not in evicted_ids)
+    exempt_ids = {
+        spec.node_id,
+        *other_claims(view, VolumeKey(spec.name, spec.replica)),
+        *(pending.node_id for pending in claim.pending_marks),
+        *(task.node_id for task in staying if is_desired_up(task)),
+    }
+    mark_id = id_from("split-mark", claim.id, str(claim.version.index), str(claim.updated_at.ToNanoseconds()))
+    mark = pb.VolumeMark(name=spec.name, id=mark_id, successor=spec.hostname)
+    return [
+        pb.PendingVolumeMark(node_id=node.id, hostname=node.description.hostname, mark=mark)
+        for node in written_copies(view, spec.name)
+        if node.id not in exempt_ids and reported_folder(node, spec.name) is not None
+    ][: PENDING_MARKS_MAX - len(claim.pending_marks)]
+
+
 def missing_uses(view: Tables, claim: pb.VolumeClaim, task: pb.Task) -> list[pb.VolumeUse]:
     """Returns the task's uses of the claimed volume that the claim does not list yet, and has room for."""
     name = claim.spec.name

@@ -223,17 +223,11 @@ class Mounts:
         """Says whether a task's writes to the mount are kept. Adds a notice if their loss is unintended."""
         source = Path(mount["source"])
         if self._sources.kinds[source] is Kind.FOLDER:
-            deploy = self._services[service].get("deploy", {})
-            has_replicas = deploy.get("replicas", 1) > 1 or deploy.get("mode", "").startswith("global")
             name = self._sources.volume_name(source)
             line = f", into volume {name}"
             if self._deployed.folders.get(name, pb.ProjectFolder()).is_written:
                 line += self._backup_note(service, mount)
-            if mount.get("read_only"):
-                return line
-            apart = ", but other nodes do not see it"
-            apart += "" if source.is_file() else f": list uploads below {EXTENSION}.data"
-            return f"{line}. What a task writes there is kept{apart if has_replicas else ''}"
+            return line if mount.get("read_only") else f"{line}. What a task writes there is kept"
         if mount.get("read_only"):
             return ""
         line = ". What a task writes there is lost when it is replaced"
@@ -325,7 +319,7 @@ class Mounts:
             if mount.get("read_only") or not is_data_path(source):
                 return "the node's own"
             if pinned:
-                return "the node's own, made if it is missing. Pinned, unless it is on a shared file system"
+                return "the node's own, made if no node has it. Pinned, unless it is on a shared file system"
             return "the node's own, made if it is missing. A task on another node does not see its data"
         if mount["type"] != "volume":
             return "in memory"

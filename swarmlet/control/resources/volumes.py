@@ -40,6 +40,7 @@ from swarmlet.store.volumes import (
     makes_claim,
     marks_of,
     placement_of,
+    split_marks,
     users_elsewhere,
     users_of,
     without_former,
@@ -93,6 +94,7 @@ class Volumes(ControlBase):
             assert written is not None
             with transaction.edit(written) as changed:
                 changed.evicts_tasks = bool(elsewhere)
+                changed.pending_marks.extend(split_marks(view, written, elsewhere))
                 changed.database = ""
                 if marks:
                     changed.voided_marks[:] = [mark.id for mark in marks]

@@ -108,7 +108,8 @@ class Scheduler:
         if waiting:
             room = MemoryRoom(view, self._memory, now)
             writer_waits = None if self._is_trial else WriterWaits(view)
-            context = _Pass(view, self._node_set, Bindings(view), room, plan, now, writer_waits)
+            bindings = Bindings(view, is_trial=self._is_trial)
+            context = _Pass(view, self._node_set, bindings, room, plan, now, writer_waits)
             plan.gradual = _place_all(context, waiting)
         return plan
 
@@ -287,7 +288,7 @@ def _place_moved(context: _Pass, task: pb.Task) -> Generator[Edit, None, bool]:
     if account is None or not Pipeline(task).passes(account):
         return False
     binding = context.bindings.of(task)
-    if binding.keys or binding.node_id or binding.problem or binding.lacks_share(account.node):
+    if binding.keys or binding.node_id or binding.problem or binding.lacks_paths(account.node):
         # The location of the task's data takes precedence over the rebalance's target.
         return False
     pipeline = Pipeline(task, [context.room.filter])
@@ -306,7 +307,7 @@ def _place_with_volumes(context: _Pass, task: pb.Task) -> Generator[Edit | None,
         return False
     binding = context.bindings.of(task)
     yield None
-    if binding.is_new and context.waits(task, INVENTORY_DELAY):
+    if (binding.is_new or binding.awaits_report) and context.waits(task, INVENTORY_DELAY):
         return True
     if binding.problem:
         yield from _set_pending_reason(context, task, (binding.problem, VOLUME))
@@ -316,8 +317,8 @@ def _place_with_volumes(context: _Pass, task: pb.Task) -> Generator[Edit | None,
     if home is not None and not binding.node_id and context.wait_for_replica(task, home):
         return False
     obstacle = binding.absence
-    if home is not None and binding.lacks_share(home.node):
-        obstacle = _without_share(binding, "the node")
+    if home is not None and binding.lacks_paths(home.node):
+        obstacle = binding.describe_lack([home.node], "the node")
     elif home is not None:
         obstacle = Pipeline(task).rejection_reason(home)
         if obstacle:
@@ -353,7 +354,7 @@ def _awaits_data(
 ) -> pb.TaskCause:
     """Builds the cause for a task that waits for the node `home`, which has the volume or path `data`."""
     cause = pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_DATA, data=data)
-    if home is not None and not binding.lacks_share(home.node) and is_inactive_for(task, home):
+    if home is not None and not binding.lacks_paths(home.node) and is_inactive_for(task, home):
         cause.inactive_node = context.view.hostname(home.node.id)
     return cause
 
@@ -422,8 +423,8 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
     else:
         candidates = [account for node_id, account in accounts.items() if node_id not in taken]
     unmounted = (
-        {account.id for account in candidates if first_binding.lacks_share(account.node)}
-        if first_binding.shared_paths
+        {account.id for account in candidates if first_binding.lacks_paths(account.node)}
+        if first_binding.shared_paths or first_binding.holders
         else set()
     )
     candidates = [account for account in candidates if account.id not in unmounted]
@@ -458,9 +459,8 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
             yield from _set_pending_reason(context, task, (replica_wait.message, VOLUME), replica_wait.cause)
         elif unmounted:
             hostnames = sorted(map(context.view.hostname, unmounted))
-            reason = _without_share(
-                first_binding, hostnames[0] if len(hostnames) == 1 else "every other node"
-            )
+            who = hostnames[0] if len(hostnames) == 1 else "every other node"
+            reason = first_binding.describe_lack([accounts[node_id].node for node_id in unmounted], who)
             yield from _set_pending_reason(context, task, (f"{pipeline.explain()[0]}; {reason}", VOLUME))
         elif taken and not candidates:
             yield from _set_pending_reason(
@@ -568,11 +568,6 @@ def _in_place_instead(context: _Pass, chosen: Reservation, rejecting: Container[
     if in_place is not None:
         chosen.account.release(chosen)
     return in_place or chosen
-
-
-def _without_share(binding: Binding, who: str) -> str:
-    """Returns the message that the nodes named by `who` lack the task's shared file system."""
-    return f"{who} has not mounted the shared file system with {', '.join(binding.shared_paths)}"
 
 
 def _set_pending_reason(

@@ -5,6 +5,7 @@ If the node is uncertain, the task stays pending with a reason: on an empty volu
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
@@ -12,6 +13,7 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
+from swarmlet.rules.data.created_paths import describe_holders, lacks_path
 from swarmlet.rules.data.inventories import lacks_volume
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import is_shared, written_paths
@@ -26,6 +28,7 @@ from swarmlet.rules.data.volumes import (
     volume_argument,
 )
 from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.store.created_paths import holders_for, silent_nodes, unclaimed_paths
 from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -79,10 +82,22 @@ class Binding:
     """The task's paths on a shared file system. The task may go to any node that has mounted them all."""
     key: VolumeKey | None = None
     """The volume or path that binds the task to `node_id`."""
+    holders: dict[str, list[pb.Node]] = field(default_factory=dict)
+    """By each path that the task must not create: the nodes that have files there."""
+    awaits_report: bool = False
+    """Whether `problem` is only that a node has yet to report on a path."""
 
-    def lacks_share(self, node: pb.Node) -> bool:
-        """Whether any of the task's shared paths is not on a shared file system of the node."""
-        return not all(is_shared(node, path) for path in self.shared_paths)
+    def lacks_paths(self, node: pb.Node) -> bool:
+        """Whether the node lacks a path that other nodes have, or one of the task's shared file systems."""
+        lacks_share = not all(is_shared(node, path) for path in self.shared_paths)
+        return lacks_share or any(lacks_path(node, path) for path in self.holders)
+
+    def describe_lack(self, nodes: Sequence[pb.Node], who: str) -> str:
+        """Returns why `lacks_paths` keeps the task off these nodes. `who` names them."""
+        for path, holders in self.holders.items():
+            if any(lacks_path(node, path) for node in nodes):
+                return describe_holders(path, holders)
+        return f"{who} has not mounted the shared file system with {', '.join(self.shared_paths)}"
 
 
 class _Undecided(Exception):
@@ -92,8 +107,11 @@ class _Undecided(Exception):
 class Bindings:
     """Computes the bindings for one scheduler pass, and tracks the pass's claims until they are stored."""
 
-    def __init__(self, view: Tables) -> None:
+    def __init__(self, view: Tables, *, is_trial: bool = False) -> None:
+        """With `is_trial`, no task waits for a node's report on a path."""
         self._view = view
+        self._is_trial = is_trial
+        self._reports: dict[tuple[str, ...], tuple[list[pb.Node], list[pb.Node]]] = {}
         self._planned: dict[str, dict[int, str]] = {}
         """Node ids by volume name and replica."""
         self._placed: dict[str, str] = {}
@@ -129,6 +147,13 @@ class Bindings:
             binding.preferred_id = self._preferred_node(task, folders)
         binding.folders = folders
         binding.shared_paths = self._shared_paths(task)
+        for path in unclaimed_paths(self._view, task, binding.node_id):
+            silent, holders = self._reports_on(task, path)
+            if silent and not self._is_trial:
+                problem = f"waits for {_hostnames(silent)} to report on its path {path}"
+                return Binding(problem=problem, awaits_report=True)
+            if holders and path not in binding.shared_paths:
+                binding.holders[path] = holders
         return binding
 
     def plan(self, binding: Binding, node_id: str) -> None:
@@ -143,6 +168,13 @@ class Bindings:
         nodes = {spec.replica: spec.node_id for spec in stored if not spec.released}
         nodes.update(self._planned.get(key.name, {}))
         return {node_id for replica, node_id in nodes.items() if replica != key.replica}
+
+    def _reports_on(self, task: pb.Task, path: str) -> tuple[list[pb.Node], list[pb.Node]]:
+        """Returns the task's `silent_nodes` and `holders_for` a path, cached for the whole service."""
+        key = (path, task.service_name, *task.spec.placement.constraints)
+        if key not in self._reports:
+            self._reports[key] = silent_nodes(self._view, task, path), holders_for(self._view, task, path)
+        return self._reports[key]
 
     def _preferred_node(self, task: pb.Task, folders: list[str]) -> str:
         """Returns the id of a node that has the project folders' data, or a task that uses them; else empty.
@@ -317,8 +349,12 @@ def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node, task: pb.Ta
         if claim.spec.node_id != node.id or is_moving(claim):
             return False
     for key in keys:
+        is_new_path = is_path(key.name) and claim_of(tx.view, key) is None
         database = task.service_name if pins_by_default(tx.view, task, key.name) else ""
         write_claim(tx, key, node, has_data=key.name in node.description.volumes.names, database=database)
+        if is_new_path and (claim := tx.get(pb.VolumeClaim, key.claim_id)) is not None:
+            with tx.edit(claim) as changed:
+                changed.had_files = key.name in node.description.volumes.filled_paths
         record_uses(tx, key, task)
     return True
 

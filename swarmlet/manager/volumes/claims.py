@@ -21,10 +21,12 @@ from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.data.database_programs import runs_server
 from swarmlet.rules.data.default_pins import accepts_default_pins, has_pin_choice
+from swarmlet.rules.data.folder_writes import has_data, is_on_host_network, needs_own_nodes
 from swarmlet.rules.data.inventories import changed_volumes, lacks_volume
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import all_unnamed, claimable_names, is_shared
-from swarmlet.rules.data.volumes import LOST, VolumeKey, is_moving, is_path, local_mounts
+from swarmlet.rules.data.volumes import LOST, VolumeKey, is_moving, is_path, local_mounts, reported_folder
+from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables, slot_key
@@ -138,7 +140,7 @@ def _facts_for_all_volumes(node: pb.Node) -> tuple[object, ...]:
     """Returns the node's fields whose change affects the claims of all its volumes and paths."""
     inventory = node.description.volumes
     mounts = inventory.shared_mounts, inventory.local_mounts
-    return node.status.state, node.description.hostname, inventory.is_complete, *mounts
+    return node.status.state, takes_tasks(node), node.description.hostname, inventory.is_complete, *mounts
 
 
 def _evict(view: Tables, claim: pb.VolumeClaim, now: datetime, plan: ReconcilePlan) -> None:
@@ -279,29 +281,56 @@ def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
     Under Compose, all containers see one folder. Here they may run on any node while it has only the
     project's files. After the first write, tasks on other nodes would miss that data, so they are replaced.
     If several nodes have data in the folder, nothing is claimed: each choice would hide some of it.
+
+    Replicas that may write stay spread for caches and logs. Running ones also stay for data that is older
+    than its node's daemon, since an upgrade must move no task; `status` names that.
     """
     key = VolumeKey(name)
     users = [task for task in users_of(view, key) if name in folder_names(task.spec.container_spec)]
     users = [task for task in users if is_desired_up(task) and not task.one_off]
-    if not users or len(written := written_copies(view, name)) != 1:
+    written = written_copies(view, name) if users else []
+    holders = [node for node in written if _writes(node, name) != pb.FOLDER_WRITES_SCRATCH] or written
+    if len(holders) != 1:
         return
-    node = written[0]
+    node = holders[0]
     elsewhere = [task for task in users if task.node_id != node.id]
     claim = claim_of(view, key)
     if claim is None:
-        # Replicas that may write on several nodes each keep the folder of their own node.
-        has_spread_writers = any(has_replicas(view, task) and _may_write(task, name) for task in elsewhere)
-        if not has_spread_writers and claim_count(view) < CLAIMS_MAX:
+        writes = _writes(node, name)
+        moves_no_task = has_data(writes) and not any(map(is_running, elsewhere))
+        may_gather = writes == pb.FOLDER_WRITES_NEW_DATA or moves_no_task
+        spread_writers = [task for task in elsewhere if has_replicas(view, task) and _may_write(task, name)]
+        can_join = (may_gather or (len(written) == 1 and not spread_writers)) and all(
+            _can_gather(view, task) for task in spread_writers
+        )
+        if can_join and claim_count(view) < CLAIMS_MAX:
             yield _claim(key, view.volume_claims.get(key.claim_id), node.id)
-    elif claim.spec.node_id == node.id and not is_moving(claim):
+    elif claim.spec.node_id == node.id and not is_moving(claim) and takes_tasks(node):
+        arrived = [task for task in users if task.node_id in ("", node.id)]
+        # While the replicas there do not serve, as with a bad release, the others keep the service up.
+        starting = {task.service_id for task in arrived} - {
+            t.service_id for t in arrived if is_serving(view, t)
+        }
         for task in elsewhere:
-            if not is_serving(view, task):
+            if not is_serving(view, task) or task.service_id in starting:
                 continue
             # One that runs once, such as a migration, would not be replaced.
             runs_once = task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
             is_replaced = not (runs_once or task.HasField("job_iteration")) and may_follow(view, task, node)
-            if is_replaced and is_unwritten(view, name, task.node_id):
+            has_scratch = _writes(view.nodes.get(task.node_id), name) == pb.FOLDER_WRITES_SCRATCH
+            if is_replaced and (has_scratch or is_unwritten(view, name, task.node_id)):
                 yield stop(task.id, now)
+
+
+def _writes(node: pb.Node | None, name: str) -> pb.FolderWrites.ValueType:
+    """Returns what the node reports of the writes to its copy of a project's folder."""
+    return (reported_folder(node or pb.Node(), name) or pb.ProjectFolder()).writes
+
+
+def _can_gather(view: Tables, task: pb.Task) -> bool:
+    """Whether all replicas of the task's service can run on one node."""
+    service = view.services.get(task.service_id)
+    return service is not None and not (needs_own_nodes(service.spec) or is_on_host_network(task))
 
 
 def _may_write(task: pb.Task, name: str) -> bool:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from itertools import chain, islice
 
+from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.monitoring.rows import Row
+from swarmlet.rules.data.folder_writes import FolderUser, find_split
 from swarmlet.rules.data.volumes import VolumeKey, volume_argument
 
 
@@ -27,7 +29,9 @@ def volume_problems(
     at_risk = [
         service
         for service in services
-        if service["volumes"] or (service["name"] in unnamed and not service["ignoresClaims"])
+        if service["volumes"]
+        or service["createdPaths"]
+        or (service["name"] in unnamed and not service["ignoresClaims"])
     ]
     if not at_risk:
         return
@@ -36,19 +40,22 @@ def volume_problems(
     images = {claim["name"]: claim["image"] for claim in claims}
     default_hosts = {claim["name"]: claim["hostname"] for claim in claims if claim["isDefault"]}
     claimed = {claim["name"] for claim in claims if not claim["isDefault"]}
+    hostnames = {claim["name"]: claim["hostname"] for claim in claims}
+    unmarked = {(claim["name"], node_id) for claim in claims for node_id in claim["supersedes"]}
     holders: defaultdict[str, list[str]] = defaultdict(list)
+    writes: defaultdict[str, dict[str, int]] = defaultdict(dict)
     for node in nodes.values():
         for name in node["volumes"]:
-            if name not in node["superseded"] and node["folders"].get(name, True):
+            if name in node["superseded"] or not node["folders"].get(name, True):
+                continue
+            if name not in node["folders"]:
                 holders[name].append(node["name"])
-    # The nodes where tasks use each folder of a project that has data.
-    users: dict[str, set[str]] = {
-        name: set() for node in nodes.values() for name in node["folders"] if name in holders
-    }
-    for task in chain.from_iterable(tasks.values() for tasks in tasks_of.values()) if users else ():
-        if task["state"] == "running" and task.get("node") in nodes:
-            for name in users.keys() & task.get("volumes", ()):
-                users[name].add(nodes[task["node"]]["name"])
+            elif (
+                node["folderWrites"][name] != pb.FOLDER_WRITES_SCRATCH and (name, node["id"]) not in unmarked
+            ):
+                holders[name].append(node["name"])
+                writes[name][node["name"]] = node["folderWrites"][name]
+    users = _folder_users(writes.keys(), services, tasks_of, nodes)
     for service in at_risk:
         tasks = tasks_of.get(service["id"], {}).values()
         unclaimed_volumes = [
@@ -58,9 +65,10 @@ def volume_problems(
         ]
         candidates = chain(
             _superseded_in_use(service, tasks, nodes, keys),
-            _unshared_folders(service, holders, users),
+            _unshared_folders(service, writes, users, hostnames),
             _unclaimed_volume_problems(service, tasks, nodes, holders, claimed, default_hosts),
             _left_unnamed(service, unclaimed_volumes),
+            _empty_paths(service, tasks, nodes, claims),
         )
         yield from islice(candidates, 1)
 
@@ -107,13 +115,59 @@ def _superseded_in_use(
             )
 
 
+def _folder_users(
+    names: Set[str],
+    services: Iterable[Row],
+    tasks_of: Mapping[str, Mapping[str, Row]],
+    nodes: Mapping[str, Row],
+) -> dict[str, list[FolderUser]]:
+    """Returns the services that use each of these folders of projects."""
+    users: dict[str, list[FolderUser]] = {name: [] for name in names}
+    for service in services if names else ():
+        hostnames: dict[str, set[str]] = {name: set() for name in names & {*service["volumes"]}}
+        tasks = tasks_of.get(service["id"], {}).values()
+        for task in tasks:
+            if task["state"] == task["desired"] == "running" and task.get("node") in nodes:
+                for name in names & {*task.get("volumes", ())}:
+                    hostnames.setdefault(name, set()).add(nodes[task["node"]]["name"])
+        for name, places in hostnames.items():
+            is_on_host = service["hasSeveralTasks"] and any("isOnHostNetwork" in task for task in tasks)
+            user = FolderUser(
+                places,
+                is_writer=name in service["volumes"],
+                has_replicas=service["hasSeveralTasks"],
+                needs_own_nodes=service["needsOwnNodes"] or is_on_host,
+                ignores_claims=service["ignoresClaims"],
+            )
+            users[name].append(user)
+    return users
+
+
 def _unshared_folders(
-    service: Row, holders: Mapping[str, list[str]], users: Mapping[str, set[str]]
+    service: Row,
+    writes: Mapping[str, Mapping[str, int]],
+    users: Mapping[str, list[FolderUser]],
+    claimed_hostnames: Mapping[str, str],
 ) -> Iterator[Problem]:
-    """Yields a warning for each written project folder that has data or users on more than one node."""
-    for name in service["volumes"]:
-        if name in users and len(users[name].union(holders[name])) > 1:
-            written, using = (", ".join(sorted(names)[:10]) for names in (holders[name], users[name]))
+    """Yields a problem for each project folder with data that has more data, or users, on another node."""
+    for name in (name for name in service["volumes"] if name in users):
+        if split := find_split(name, writes[name], users[name], claimed_hostnames.get(name, "")):
+            title = f"{service['name']} has written to a folder that its nodes do not share"
+            reason = f"The {split.text}."
+            yield Problem(
+                CRITICAL,
+                "volume",
+                service["id"],
+                title,
+                reason,
+                advice=f"{split.remedy}.",
+                cause_id="unshared",
+            )
+        places = {hostname for user in users[name] if not user.ignores_claims for hostname in user.hostnames}
+        private = {hostname for user in users[name] for hostname in user.hostnames} - places
+        holders = writes[name].keys() - private
+        if holders and len(places | holders) > 1:
+            written, using = (", ".join(sorted(names)[:10]) for names in (holders, places))
             yield Problem(
                 WARNING,
                 "volume",
@@ -127,6 +181,40 @@ def _unshared_folders(
                     "list the folder below x-swarmlet.files."
                 ),
                 cause_id="unshared",
+            )
+
+
+def _empty_paths(
+    service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row], claims: Collection[Row]
+) -> Iterator[Problem]:
+    """Yields a problem for each path that a task sees empty, although another node has files there.
+
+    That is so if 0.11 has placed the task, or if the files came later. A claim says that the node was meant.
+    """
+    for path in service["createdPaths"]:
+        running = (task for task in tasks if task["state"] == task["desired"] == "running")
+        used_ids = {task.get("node", "") for task in running} & nodes.keys()
+        # Rows lack the values of labels. A node with a task is known to meet the constraints.
+        fitting_ids = used_ids if service["constraints"] else nodes.keys()
+        holders = sorted(
+            nodes[node_id]["name"] for node_id in fitting_ids if path in nodes[node_id]["filledPaths"]
+        )
+        unclaimed_ids = used_ids - {claim["node"] for claim in claims if claim["name"] == path}
+        empty = sorted(
+            nodes[node_id]["name"] for node_id in unclaimed_ids if path in nodes[node_id]["emptyPaths"]
+        )
+        if holders and empty:
+            yield Problem(
+                WARNING,
+                "volume",
+                service["id"],
+                f"{service['name']} runs where its path {path} is empty",
+                f"The path has files on {', '.join(holders[:10])}, but none on {', '.join(empty[:10])}.",
+                advice=(
+                    f'Copy the files there, or run "swarmlet service restart {service["name"]}", which moves '
+                    "the tasks unless a volume holds them."
+                ),
+                cause_id="empty-path",
             )
 
 

@@ -162,7 +162,9 @@ def check_that_uploads_survive(lab, project, tmp_path):
     shop.check("3")
 
     shop.inside("web", "echo live >/srv/theme")
-    assert "NOT updated in volume shop_dir-site" in shop.up({"site/theme": "4"})
+    tasks = [task["ID"] for task in lab.tasks("shop_web")]
+    assert "swarmlet service exec shop_web.1 rm /srv/theme" in shop.up({"site/theme": "4"}, fails=True)
+    assert [task["ID"] for task in lab.tasks("shop_web")] == tasks
     shop.inside("web", "busybox rm /srv/theme")
-    lab.swarmlet("service", "restart", "shop_web")
+    shop.up()
     shop.check("4")

@@ -22,6 +22,7 @@ from tests.network.compose.folder_lab import (
     upgrade,
 )
 from tests.network.lab_projects import Project
+from tests.released.sources import LAST_RELEASE
 from tests.unit.compose.up.temporary_projects import commit, git
 
 __all__ = ["lab", "old_lab", "project"]
@@ -88,10 +89,11 @@ class TestOnTwoHosts:
                 return "--allow-data-loss" in late.up(flags=["--dry-run"], fails=True)
 
         lab.until(is_refused, "the report of the write")
-        said = late.up({"compose.yaml": text + "x-swarmlet: {files: [./dist, ./conf/*], data: [./late]}"})
+        lists = "x-swarmlet: {files: [./dist, ./conf/*], data: [./late]}"
+        assert "changes ./conf/saved, which a task" in late.up({"compose.yaml": text + lists}, fails=True)
+        said = late.up({"conf/saved": "task\n"})
 
         assert late.inside("web", "cat /site/index /conf/a /conf/saved") == "builtminetask"
-        assert "NOT updated in volume late_dir-conf" in said
         assert "does not say who owns" not in said
 
     def test_an_older_checkout_replaces_no_newer_file_and_rollback_names_restored_ones(
@@ -151,9 +153,9 @@ services:
         lab.until(lambda: saver.nodes("app") == ["worker1"], "the task is back", timeout=120)
         lab.swarmlet("volume", "move", "saver_dir-config.json", "manager1", timeout=240)
 
-        assert "a task has written there too: config.json" in saver.up({"config.json": "8"})
-        assert saver.inside("app", "cat /app/config.json; : >/app/config.json") == "7"
-        lab.swarmlet("service", "restart", "saver_app")
+        assert "cp /dev/null /app/config.json" in saver.up({"config.json": "8"}, fails=True)
+        assert saver.inside("app", "cat /app/config.json; busybox cp /dev/null /app/config.json") == "7"
+        saver.up()
         assert saver.inside("app", "cat /app/config.json") == "8"
 
         lab.swarmlet("compose", "-p", "saver", "cp", str(saver.folder / "code"), "app:/app/config.json")
@@ -186,20 +188,90 @@ services:
         lab.until(lambda: code.nodes("web") == ["manager1"], "the task is back")
         assert code.inside("web", "cat /app/rows") == "row"
 
-    def test_replicas_keep_their_nodes_and_written_files_in_a_redeploy(self, lab, project):
+    def test_replicas_stay_spread_for_logs_and_join_the_first_that_writes_data(self, lab, project):
         deploy = "deploy: {replicas: 3, update_config: {monitor: 500ms, order: start-first}}"
         text = QUICK + f'services: {{web: {{<<: *quick, volumes: [".:/app"], {deploy}}}}}'
         many = project("many", {"compose.yaml": text, "main.py": "1"})
-        assert "other nodes do not see it" in many.up()
+        many.up()
         before = many.nodes("web")
-        many.inside("web.1", "echo row >/app/rows")
+        for slot in "123":
+            many.inside(
+                f"web.{slot}", "cd /app; busybox mkdir -p cache; echo >cache/a; echo >a.log; echo >a.pid"
+            )
 
         many.up({"main.py": "2"})
-
         assert many.nodes("web") == before
         assert len(set(before)) == 2
-        assert many.inside("web.1", "cat /app/rows /app/main.py").split() == ["row", "2"]
         assert many.claims() == {}
+
+        many.inside("web.1", "echo row >/app/rows")
+        (home,) = lab.until(many.claims, "a claim").values()
+        lab.until(lambda: many.nodes("web") == [home] * 3, "all replicas on one node")
+        many.up()
+        assert [many.inside(f"web.{slot}", "cat /app/rows") for slot in "123"] == ["row"] * 3
+
+    def test_a_folder_that_two_have_written_fails_until_a_copy_is_chosen(self, lab, project):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: ["./media:/media"], deploy: {mode: global}}}'
+        split = project("split", {"compose.yaml": text, "media/default.png": ""})
+        split.up()
+        for task in lab.tasks("split_web"):
+            lab.swarmlet("service", "exec", task["ID"], "sh", "-c", f"echo >/media/{task['Node']}")
+
+        assert "pin_volumes to false" in split.up(fails=True)
+        both = "has data on each of manager1, worker1"
+        lab.until(lambda: both in lab.swarmlet("status", fails=True), "the reports of both nodes")
+        split.down()
+        replicated = text.replace("mode: global", "replicas: 2")
+        assert "volume claim split_dir-media manager1" in split.up({"compose.yaml": replicated}, fails=True)
+        lab.swarmlet("volume", "claim", "split_dir-media", "manager1")
+        split.up()
+
+        assert split.nodes("web") == ["manager1"] * 2
+        assert split.inside("web.2", "busybox ls /media").split() == ["default.png", "manager1"]
+        listing = "docker run --rm --network none -v split_dir-media:/m --entrypoint busybox base:1 ls /m"
+        kept = lab.lab("exec", "worker1", "--", *listing.split())
+        assert "worker1" in kept
+
+    @pytest.mark.parametrize("home", ["manager1", "worker1"])
+    def test_tasks_go_where_an_absolute_path_has_files(self, lab, project, home):
+        path = f"/srv/on-{home}"
+        lab.lab(
+            "exec",
+            home,
+            "--",
+            "sh",
+            "-c",
+            f"mkdir -p {path}/www {path}/db; touch {path}/www/a {path}/db/a",
+        )
+        lab.lab("exec", other(home), "--", "mkdir", "-p", f"{path}/www")
+        text = f"""
+services:
+  web: {{<<: *quick, volumes: ["{path}/www:/www:ro"], deploy: {{replicas: 2}}}}
+  db: {{<<: *quick, volumes: ["{path}/db:/db", "spool:/spool"]}}
+  mailer: {{<<: *quick, volumes: ["spool:/spool"]}}
+  new: {{<<: *quick, volumes: ["{path}/new:/new:ro"], deploy: {{replicas: 2}}}}
+volumes: {{spool: }}
+"""
+        site = project(f"paths{home}", {"compose.yaml": QUICK + text})
+
+        site.up()
+
+        assert site.nodes("web") + site.nodes("db") == [home] * 3
+        assert site.nodes("new") == ["manager1", "worker1"]
+
+    def test_a_rollback_fails_if_a_task_s_version_of_a_file_stays(self, lab, project):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: ["./etc:/conf"]}}'
+        conf = project("conf", {"compose.yaml": text, "etc/app.conf": "1"})
+        conf.up()
+        conf.up({"etc/app.conf": "2"})
+        conf.inside("web", "echo task >/conf/app.conf")
+
+        said = lab.swarmlet("compose", "-p", "conf", "rollback", errors=True, fails=True)
+        conf.inside("web", "busybox rm /conf/app.conf")
+        lab.swarmlet("service", "restart", "conf_web")
+
+        assert "a task has written there too: app.conf" in said
+        assert conf.inside("web", "cat /conf/app.conf") == "1"
 
     def test_the_old_task_gets_its_files_back_when_a_start_first_update_fails(self, lab, project):
         update = "{order: start-first, failure_action: rollback, monitor: 2s}"
@@ -352,3 +424,41 @@ def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_l
     shop.up({"site/theme": "3"})
     shop.check("3")
     assert not list(lab.directory.glob("**/kept/**/upload*"))
+
+
+@pytest.mark.parametrize("old_lab", [LAST_RELEASE], indirect=True)
+def test_an_upgrade_moves_no_replica_and_names_the_folders_that_are_split(old_lab, tmp_path):
+    names = ("one", "both", "logs")
+    services = (
+        f'  {name}: {{<<: *quick, volumes: ["./{name}x:/app"], deploy: {{replicas: 2}}}}\n' for name in names
+    )
+    files = {
+        "compose.yaml": QUICK + "services:\n" + "".join(services),
+        **{f"{name}x/a": "" for name in names},
+    }
+    shop = Project(old_lab, tmp_path / "shop", files)
+    up_with_old_client(shop)
+    for replica, file in (
+        ("one.1", "row"),
+        ("both.1", "1"),
+        ("both.2", "2"),
+        ("logs.1", "a.log"),
+        ("logs.2", "a.log"),
+    ):
+        shop.inside(replica, f"echo >/app/{file}")
+
+    def tasks():
+        return {task["ID"] for name in names for task in old_lab.tasks(f"shop_{name}")}
+
+    before = tasks()
+    upgrade(old_lab)
+    said = shop.up(fails=True)
+
+    assert tasks() == before
+    assert re.findall(r"\./(\w+)x is split", said) == ["both", "one"]
+    status = old_lab.swarmlet("status", fails=True)
+    assert [name for name in names if f"volume claim shop_dir-{name}x" in status] == ["one", "both"]
+    for command in re.findall(r'"swarmlet (volume claim [^"]+)', said):
+        old_lab.swarmlet(*command.split())
+    shop.up()
+    old_lab.until(lambda: [len(set(shop.nodes(name))) for name in names] == [1, 1, 2], "the replicas join")

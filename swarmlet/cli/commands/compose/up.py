@@ -96,7 +96,7 @@ def deploy_project(
     warn_of_unowned(application, translation.proposal)
     translation.check_volumes(stack.services, allows_loss=up_flags["allow_data_loss"])
     folder_checks = FolderChecks(client, translation, stack.services)
-    folder_checks.refuse(checks_splits=False)
+    folder_checks.refuse()
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])

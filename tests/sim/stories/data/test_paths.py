@@ -44,6 +44,21 @@ async def test_a_lost_path_is_listed_and_can_be_released_and_claimed_again(user)
     assert user.ledger.rows.startswith(b"row 1\n")
 
 
+@story(database, {"mount": "data"})
+async def test_new_services_and_their_volumes_go_to_the_node_that_has_files_at_their_path(user):
+    home = user.home()
+    user.engine(home).paths["/srv/files"] = Copy(b"files")
+    others = {
+        "reader": tool(volume="/srv/files:/files:ro", replicas=2),
+        "writer": {**tool(), "volumes": ["/srv/files:/files", "other:/other"]},
+        "mailer": tool(volume="other:/other"),
+    }
+
+    await user.operator.up(others=others)
+
+    assert [node for name in others for node in nodes_of(user, f"shop_{name}")] == [home] * 4
+
+
 @story(database, {"mount": PATH})
 async def test_a_copy_of_a_path_can_be_claimed_after_its_node_was_removed(user):
     await user.operator.lose_node()

@@ -143,7 +143,7 @@ def test_data_folders_and_mounted_over_subfolders_are_not_sent(tmp_path):
         ),
         ("v:/d", {}, {"top": "volumes: {v: {driver_opts: {o: bind, device: ./d}}}"}, "volume shop_dir-d"),
         ("v:/d", {}, {"top": "volumes: {v: {driver_opts: {type: nfs, device: ':/d'}}}"}, ": volume shop_v"),
-        ("/srv/d:/d", {}, {}, "the node's own, made if it is missing"),
+        ("/srv/d:/d", {}, {}, "the node's own, made if no node has it"),
     ],
 )
 def test_each_kind_of_mount_is_translated_and_described_in_the_summary(tmp_path, mount, files, given, line):

@@ -101,6 +101,20 @@ async def test_claim_of_another_copy_warns_that_the_backups_hold_the_old_copy():
     ]
 
 
+@pytest.mark.parametrize("is_global", [False, True])
+async def test_claim_of_a_split_folder_supersedes_the_other_copy_unless_a_task_stays_on_it(is_global):
+    service, chosen, other = a_database(pin_volumes=True), a_host("c", "data"), a_host("d", "data")
+    for node in (chosen, other):
+        node.description.volumes.folders.add(name="data", is_written=True)
+    task = a_task(service, 0 if is_global else 1, node_id="d", state=pb.TASK_STATE_RUNNING)
+    fixture = fixture_with(chosen, other, service, task)
+
+    await claim(fixture, "c")
+
+    volumes = (await fixture.control.list_volumes(pb.ListVolumesRequest())).volumes
+    assert [v.hostname for v in volumes if v.HasField("superseded")] == ([] if is_global else ["d"])
+
+
 async def test_name_that_no_engine_accepts_is_refused():
     with pytest.raises(InvalidArgument, match="invalid volume name"):
         await claim(fixture_with(), "a", "../etc")

@@ -41,11 +41,11 @@ def a_sharer(name="web", *, on="", read_only=False, **fields):
     return service
 
 
-def report(cluster, *hostnames, is_written):
+def report(cluster, *hostnames, is_written=True, writes=None):
     def edit(changed):
         changed.description.volumes.names[:] = ["app"]
         del changed.description.volumes.folders[:]
-        changed.description.volumes.folders.add(name="app", is_written=is_written)
+        changed.description.volumes.folders.add(name="app", is_written=is_written, writes=writes)
 
     for hostname in hostnames:
         change(cluster, node(cluster, hostname), edit)
@@ -114,11 +114,77 @@ def test_data_is_found_again_after_the_service_was_removed(cluster):
     assert places(cluster, "web") == ["c"]
 
 
-def test_replicas_stay_on_their_own_copies(cluster):
+@pytest.mark.parametrize("others", [{"is_written": False}, {"writes": pb.FOLDER_WRITES_SCRATCH}])
+def test_replicas_join_the_first_one_that_writes_data(cluster, others):
+    start(cluster, a_sharer(replicas=3))
+    (writer,) = (task.id for task in cluster.running("web") if task.node_id == node(cluster, "c").id)
+    report(cluster, "a", "b", **others)
+
+    report(cluster, "c", writes=pb.FOLDER_WRITES_NEW_DATA)
+
+    assert places(cluster, "web") == ["c"] * 3
+    assert writer in {task.id for task in cluster.running("web")}
+    assert claims(cluster) == {("app", 1): "c"}
+
+
+@pytest.mark.parametrize("limit", ["global", "host port", "max_replicas"])
+def test_replicas_that_need_a_node_each_do_not_join(cluster, limit):
+    service = a_sharer(replicas=3, max_replicas=int(limit == "max_replicas"))
+    if limit == "global":
+        getattr(service.spec.mode, "global").SetInParent()
+    if limit == "host port":
+        service.spec.endpoint_spec.ports.add(
+            target_port=80, published_port=80, publish_mode=pb.PUBLISH_MODE_HOST
+        )
+    start(cluster, service)
+    report(cluster, "a", "b", is_written=False)
+
+    report(cluster, "c", writes=pb.FOLDER_WRITES_NEW_DATA)
+
+    assert sorted(places(cluster, "web")) == ["a", "b", "c"]
+    assert claims(cluster) == {}
+
+
+def test_replicas_keep_serving_until_the_node_with_the_data_takes_tasks(cluster):
+    start(cluster, a_sharer(replicas=3))
+    report(cluster, "a", "b", is_written=False)
+    cluster.set_node(node(cluster, "c"), availability=pb.NODE_AVAILABILITY_PAUSE)
+
+    report(cluster, "c", writes=pb.FOLDER_WRITES_NEW_DATA)
+    assert sorted(places(cluster, "web")) == ["a", "b", "c"]
+    cluster.set_node(node(cluster, "c"), availability=pb.NODE_AVAILABILITY_ACTIVE)
+    cluster.run(30)
+
+    assert places(cluster, "web") == ["c"] * 3
+
+
+def test_a_replica_that_has_written_before_it_could_join_is_not_replaced(cluster):
+    start(cluster, a_sharer(replicas=3))
+
+    report(cluster, "b", "c", writes=pb.FOLDER_WRITES_NEW_DATA)
+
+    assert sorted(places(cluster, "web")) == ["a", "b", "c"]
+
+
+def test_data_from_before_an_upgrade_moves_no_running_replica_but_holds_new_ones(cluster):
+    start(cluster, a_sharer(replicas=3))
+    report(cluster, "a", "b", is_written=False)
+    report(cluster, "c", writes=pb.FOLDER_WRITES_DATA)
+    assert sorted(places(cluster, "web")) == ["a", "b", "c"]
+
+    for replicas in (0, 3):
+        cluster.update_service(replicas=replicas)
+        cluster.run(60)
+
+    assert places(cluster, "web") == ["c"] * 3
+
+
+@pytest.mark.parametrize("writes", [None, pb.FOLDER_WRITES_SCRATCH])
+def test_replicas_stay_spread_for_caches_and_on_nodes_that_cannot_tell(cluster, writes):
     start(cluster, a_sharer(replicas=3))
     before = places(cluster, "web")
     report(cluster, "a", "b", is_written=False)
-    report(cluster, "c", is_written=True)
+    report(cluster, "c", writes=writes)
 
     cluster.update_service(image="web:2")
     cluster.run(120)

@@ -10,7 +10,7 @@ from tests.builders import NOW, a_node, a_service, a_task
 CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="a"))
 
 
-def problems(*more, holders="ab", left_on="", unnamed=(), written=None, superseded="", slot=1):
+def problems(*more, holders="ab", left_on="", unnamed=(), written=None, superseded="", slot=1, writes=None):
     nodes = [a_node(name, id=name) for name in "ab"]
     for node in nodes:
         node.description.volumes.is_complete = True
@@ -18,7 +18,7 @@ def problems(*more, holders="ab", left_on="", unnamed=(), written=None, supersed
         if node.id in superseded:
             node.description.volumes.superseded.add(name="data")
         if written is not None and node.id in holders:
-            node.description.volumes.folders.add(name="data", is_written=node.id in written)
+            node.description.volumes.folders.add(name="data", is_written=node.id in written, writes=writes)
     nodes[0].description.volumes.unnamed.extend(unnamed)
     service = a_service("db", replicas=1)
     service.spec.task_template.container_spec.mounts.add(
@@ -62,6 +62,35 @@ def test_folder_of_a_project_is_a_problem_only_if_tasks_do_not_see_its_data():
         == titles(written="ab")
         == ["db has written to a folder that its nodes do not share"]
     )
+
+
+def test_a_split_folder_is_critical_until_a_claim_supersedes_the_other_copy():
+    claim = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="b"), has_data=True)
+    claim.pending_marks.add(node_id="a")
+
+    (problem,) = problems(written="ab", writes=pb.FOLDER_WRITES_DATA)
+
+    assert problem["severity"] == "critical"
+    assert "swarmlet volume claim data a" in problem["advice"]
+    assert titles(claim, written="ab", writes=pb.FOLDER_WRITES_DATA) == []
+
+
+def test_caches_on_several_nodes_are_no_problem():
+    assert titles(written="ab", writes=pb.FOLDER_WRITES_SCRATCH) == []
+
+
+def test_task_that_sees_its_path_empty_is_a_problem_if_another_node_has_files_there():
+    service = a_service("site", id="site", replicas=1)
+    service.spec.task_template.placement.pin_volumes = True
+    mount = service.spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_BIND, source="/srv/www")
+    mount.bind_options.create_mountpoint = True
+    task = a_task(service, 1, node_id="c", state=pb.TASK_STATE_RUNNING)
+    empty, filled = a_node("c", id="c"), a_node("d", id="d")
+    empty.description.volumes.empty_paths.append("/srv/www")
+    filled.description.volumes.filled_paths.append("/srv/www")
+
+    assert titles(service, task, empty, holders="b") == []
+    assert titles(service, task, empty, filled, holders="b") == ["site runs where its path /srv/www is empty"]
 
 
 def test_task_that_left_its_sticky_volume_is_a_problem_while_the_old_data_is_there():

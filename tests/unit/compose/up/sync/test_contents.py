@@ -37,6 +37,20 @@ def test_untracked_builds_and_settings_are_sent_but_local_data_is_not(shop):
     )
 
 
+def test_nodes_are_asked_about_the_project_s_files_but_not_about_databases_logs_and_data(shop):
+    tracked = {".gitignore": "*.log\n.env\ncompose.yaml\n", "app.ini": "", "old": "", "seed.db": SQLITE}
+    commit(shop, tracked)
+    first = mounting(shop, ".:/app", files={"debug.log": "", ".env": ""})
+    git(shop, "rm", "old")
+
+    (check,) = mounting(shop, ".:/app", deployed=deployed_by(first)).folder_checks.values()
+
+    entries = {entry.path.decode(): entry for entry in check.entries}
+    assert entries.keys() == {"/.gitignore", "/.env", "/compose.yaml", "/app.ini", "/old"}
+    assert (entries["/.env"].is_guessed, entries["/app.ini"].is_guessed) == (True, False)
+    assert not entries["/old"].fingerprint
+
+
 def test_ignored_uploads_added_after_a_deployment_are_not_sent(shop):
     commit(shop, {".gitignore": "uploads\n", "site/main.py": ""})
     first = mounting(shop, "./site:/app")
