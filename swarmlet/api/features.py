@@ -14,36 +14,18 @@ from swarmlet.api.errors import FailedPrecondition
 FEATURE_LEVEL = 11
 """The highest feature level that this version knows.
 
-It rises by one with every change of what entries of the log do: a new kind of object, change or
-command, or another rule of `Store.apply` for those that there are, the uniqueness of names
-and references between objects among them; and with another form of the snapshots that managers
-send each other. Until the swarm has that level (`Tables.feature_level`), nothing of the kind
-is written, and the old rules hold.
+It rises by one, at most once in a release, with a change of what entries of the log do: a new kind of object,
+change or command, or another rule of `Store.apply` for those that there are, the uniqueness of names and
+references between objects among them; and with another form of the snapshots that managers send each other.
+Until the swarm has that level (`Tables.feature_level`), nothing of the kind is written, and the old rules
+hold. Code checks that with `require_feature`, and only for a level above `OLDEST_PEER_LEVEL`.
 
-A field of a spec that needs a level has it in the proto: `field_marks.require_features` checks that.
 Fields that are only stored need no level: managers that do not know them keep them. Nor do messages
 between managers and agents, as both ignore what they do not know; where that is not enough, a
 node's description says which level its version knows.
-
-1: the first that there is; it asks for nothing that versions before it do not do.
-2: volume claims; networks with the drivers of plugins.
-3: controlled deployments, their history and authors; routes and certificates; more kinds of networks.
-4: secrets and configs that change with their services; secrets as variables; single writers; backups of
-   volumes; files of Compose projects; pushed images; options of routes, trusted proxies, wildcards, the DNS
-   challenge and external account binding.
-5: project folders that keep what tasks write; backups of databases, and their rehearsals.
-6: claims for paths of a node; one-off tasks with settings of their own; mounted files of a project that keep
-   what tasks save.
-7: disruption budgets; causes beside the texts of errors.
-8: records of work that has several steps; node certificates that begin with their root; steps of the leader's
-   clock.
-9: last good revisions.
-10: the overlay filter; updates of a node that list only the volumes that were added or removed.
-11: default claims of databases; claims for anonymous volumes that tasks have written to.
 """
-DEFERRED_DATA_LEVEL = 4
-ROUTE_OPTIONS_LEVEL = 4
-SIGNING_TIME_LEVEL = 8
+OLDEST_PEER_LEVEL = 10
+"""The level of `releases.OLDEST_PEER`. Everything up to it is used without a check."""
 DEFAULT_PINS_LEVEL = 11
 """Leaders of this level know a database's default claim. To an older one, it would hold every service."""
 WRITTEN_VOLUMES_LEVEL = 11

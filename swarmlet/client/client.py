@@ -25,6 +25,7 @@ from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, Statu
 from swarmlet.util.backoff import Backoff
 
 if TYPE_CHECKING:
+    from google.protobuf.descriptor import ServiceDescriptor
     from google.protobuf.message import Message
 
     from swarmlet.api.pb import Filter, Node
@@ -80,6 +81,17 @@ _REMOVE_RPCS = {
     "Node": "RemoveNode",
     "Secret": "RemoveSecret",
     "Service": "RemoveService",
+}
+
+_STREAMS_THAT_WRITE = {
+    "ImportVolume",
+    "LoadVolume",
+    "MoveVolume",
+    "Prune",
+    "PushImage",
+    "RemoveVolume",
+    "RestoreVolume",
+    "RunTask",
 }
 
 _GRPC_DEADLINE = "Deadline Exceeded"
@@ -196,11 +208,15 @@ class Client:
         self.timeout_seconds = timeout_seconds
         self.work_id = ""
         """The command record that this client's changes belong to, if any: see `client.work`."""
+        self.accepts_managers = False
+        """Whether writes skip `refuse_old_managers`: it has passed, or the command is a way out."""
         self._is_patient = is_patient
         self._is_stale = stale
         services = control_pb2.DESCRIPTOR.services_by_name
         # The generated stubs only give the types: importing them, with gRPC, takes longer than the command.
-        self.control = cast("ControlStub", Stub(channel, services["Control"]))
+        self.control = cast(
+            "ControlStub", _ControlStub(channel, services["Control"], self.refuse_old_managers)
+        )
         self.local = cast("LocalSwarmStub", Stub(channel, services["LocalSwarm"]))
 
     @property
@@ -288,6 +304,7 @@ class Client:
     def write(self, method: Callable[..., Response], request: Repeatable) -> Response:
         """Makes a change exactly once, however often the call is repeated. Raises CliError."""
         self._refuse_stale_change()
+        self.refuse_old_managers()
         request.operation_id = os.urandom(16).hex()
         if self.work_id and hasattr(request, "work_id"):
             request.work_id = self.work_id
@@ -325,6 +342,22 @@ class Client:
         """Raises CliError if `--stale` is given. For requests to nodes, which only the leader can pass on."""
         if self._is_stale:
             raise CliError("--stale shows what this manager knows; only the leader can ask the nodes")
+
+    def refuse_old_managers(self) -> None:
+        """Raises CliError if a manager is too old: it would ignore what it does not know of a request."""
+        if self.accepts_managers:
+            return
+        from swarmlet.client import pb
+        from swarmlet.api.releases import WAY_FORWARD, describe_too_old, is_too_old, runs_too_old
+
+        request = control_pb2.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
+        if managers := list(filter(runs_too_old, self.read(self.control.ListNodes, request).nodes)):
+            # A manager that has just been upgraded may not have stored its new version yet.
+            daemon = self.read(self.local.Info, control_pb2.SwarmInfoRequest())
+            managers = [node for node in managers if node.id != daemon.node_id or is_too_old(daemon.version)]
+        if managers:
+            raise CliError(f"{describe_too_old(managers)} {WAY_FORWARD} Nothing was changed.")
+        self.accepts_managers = True
 
     def _refuse_stale_change(self) -> None:
         if self._is_stale:
@@ -374,6 +407,21 @@ class Client:
         error_type = NotFound if error.code() is StatusCode.NOT_FOUND else DaemonError
         text = error.details() or error.code().name.lower().replace("_", " ")
         return error_type(text, error.code(), dict(error.trailing_metadata() or ()).get(KIND_TRAILER, ""))
+
+
+class _ControlStub(Stub):
+    """Calls `before_write` when a stream that writes is asked for. Other writes pass `Client.write`."""
+
+    def __init__(
+        self, channel: BlockingChannel, service: ServiceDescriptor, before_write: Callable[[], None]
+    ) -> None:
+        super().__init__(channel, service)
+        self._before_write = before_write
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        if name in _STREAMS_THAT_WRITE:
+            self._before_write()
+        return super().__getattr__(name)
 
 
 class Stream:

@@ -1,11 +1,12 @@
 """Keeps the swarm's record of a multi-step command: stored before its first change, renewed, then ended.
 
+For example:
+
     with CommandRecord(client, "stack shop") as work:
         plan = ...
         work.begin()
         work.client.update(...)  # refused once a newer command has begun
 
-Below feature level 8 the swarm keeps no record, and the command runs without that protection.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ class CommandRecord:
 
         `words` is the command line that resumes this command, if not the line that the user typed.
         """
+        client.refuse_old_managers()
         self.client = copy(client)
         """The client for the command's changes, which are refused once the command is superseded."""
         self._unguarded_client = client

@@ -6,12 +6,14 @@ version, it cannot apply the log entry that raised the level, and stops there.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
 from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.manager.reconcile import ClusterController, Step
+from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
@@ -24,6 +26,21 @@ def feature_level(own_level: int = FEATURE_LEVEL) -> ClusterController:
     return ClusterController("feature-level", _concerns, partial(_due, own_level))
 
 
+def raise_before_writing(own_id: str, transaction: Transaction) -> bool:
+    """Raises the level as the controller would, and returns whether it did. For `Store.raise_level`.
+
+    This version writes what an old release cannot read, without a check. So that release must find the higher
+    level first. The manager `own_id` counts with this version's level, which it may not have reported yet.
+    """
+    cluster = transaction.view.cluster()
+    level = _common_level(FEATURE_LEVEL, (node for node in transaction.view.nodes if node.id != own_id))
+    if cluster is None or level <= cluster.feature_level:
+        return False
+    with transaction.edit(cluster) as changed:
+        changed.feature_level = level
+    return True
+
+
 def _concerns(change: ObjectChange) -> bool:
     """Whether the change creates the cluster, or changes the managers or their feature levels."""
     is_first = change.old is None and isinstance(change.new, pb.Cluster)
@@ -32,13 +49,17 @@ def _concerns(change: ObjectChange) -> bool:
 
 def _due(own_level: int, cluster: pb.Cluster, view: Tables, _: datetime) -> Step | None:
     """Returns a step that raises the feature level to what all managers support, if that is higher."""
-    levels = (level for node in view.nodes if (level := _level_of(node)) is not None)
-    common = min([own_level, *levels])
+    common = _common_level(own_level, view.nodes)
 
     def raise_level(changed: pb.Cluster) -> None:
         changed.feature_level = common
 
     return raise_level if common > cluster.feature_level else None
+
+
+def _common_level(own_level: int, nodes: Iterable[pb.Node]) -> int:
+    """Returns the highest level that this manager and the managers among the nodes support."""
+    return min([own_level, *(level for level in map(_level_of, nodes) if level is not None)])
 
 
 def _level_of(value: object) -> int | None:

@@ -342,6 +342,7 @@ class ViewModel:
                 *filter(None, [tcp_problem(nodes)]),
                 *filter(None, [gap_problem(nodes.values(), now, self._heartbeat_seconds)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
+                *filter(None, map(problems.version_problem, nodes.values())),
                 *filter(None, map(problems.port_problem, nodes.values())),
                 *filter(None, map(memory_problem, nodes.values())),
                 *ignored_limits_problems(nodes, services, self._tasks_of),

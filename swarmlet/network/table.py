@@ -60,7 +60,7 @@ class EndpointTable:
     overlay_filter: bool = False
     """Whether VXLAN packets are accepted only from the addresses of `nodes`."""
     nodes_without_overlays: Mapping[str, pb.NodeAddress] | None = None
-    """By id: the other nodes. None if the leader is of 0.10 or older, and does not list them."""
+    """By id: the other nodes. None in a table that release 0.10 or older has saved."""
     verdicts: Verdicts = Verdicts()
     """Added by the node itself. Never stored on disk."""
 
@@ -92,7 +92,7 @@ class EndpointTable:
         return self._has_proxying_node or any(map(self.may_be_proxied, self.publishing))
 
     def may_be_node(self, address: str) -> bool:
-        """Whether packets from this IP address come from a node. An older leader leaves that unknown."""
+        """Whether packets from this IP address come from a node. An old table leaves that unknown."""
         ip = _parse_ip(address)
         return self.nodes_without_overlays is None or ip.is_loopback or ip in self.node_ips
 

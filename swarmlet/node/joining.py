@@ -12,7 +12,9 @@ import grpc
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.features import OLDEST_PEER_LEVEL
+from swarmlet.api.releases import OLDEST_PEER, WAY_FORWARD
 from swarmlet.api.v1 import ca_pb2_grpc
 from swarmlet.ca import tokens
 from swarmlet.ca.identity import Identity
@@ -58,6 +60,14 @@ async def request_identity(
         identity, address, response.manager_addresses, config, request, listen
     )
     return identity, membership, response
+
+
+def refuse_old_swarm(response: pb.IssueCertificateResponse) -> None:
+    """Raises FailedPrecondition if the swarm that has admitted this node has a manager that is too old."""
+    if response.feature_level < OLDEST_PEER_LEVEL:
+        raise FailedPrecondition(
+            f"a manager of that swarm is older than Swarmlet {OLDEST_PEER}. {WAY_FORWARD}"
+        )
 
 
 def is_return(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> bool:

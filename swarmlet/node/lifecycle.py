@@ -202,6 +202,7 @@ class Node:
             choice = await decide(self._config)
             identity, membership, response = await joining.request_identity(request, self._config)
             try:
+                joining.refuse_old_swarm(response)
                 async with self._new_keystore(choice, identity, response.manager_lock) as keystore:
                     swarm = await self._enter_swarm(identity, membership, keystore)
                 # Saved by now: once the others count this manager's vote, they may need it for their

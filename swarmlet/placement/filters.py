@@ -15,6 +15,7 @@ from swarmlet.api.architectures import go_architecture
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.pushed_images import is_pushed, stores_images
+from swarmlet.api.releases import runs_too_old
 from swarmlet.placement.generic import wanted_by
 from swarmlet.placement.node_set import NodeInfo, host_ports
 from swarmlet.rules.data.project_files import is_folder
@@ -97,6 +98,11 @@ def _plugins(task: pb.Task) -> Check | None:
         ]
 
     return check if needed else None
+
+
+def _version(_task: pb.Task) -> Check:
+    """Checks that the leader does not refuse the node's sessions, so that the node would get the task."""
+    return lambda account: ['run "swarmlet node upgrade"'] if runs_too_old(account.node) else ()
 
 
 def _folders(task: pb.Task) -> Check | None:
@@ -275,6 +281,7 @@ class Filter:
 
 FILTERS = (
     Filter("availability", "{} not available for new tasks", _ready),
+    Filter("version", "Swarmlet is too old on {}", _version),
     Filter("plugin", "missing plugin on {}", _plugins),
     Filter("plugin", "no writable folders on {}", _folders),
     Filter("network_config", "missing network configuration on {}", _network_configuration),

@@ -1,7 +1,7 @@
 """The steps of `node upgrade` for Ansible's upgrade.yml, which installs and restarts by its own connection.
 
 The playbook packs this package, and runs it on a manager with the Python of the release that is there. So
-this may import only dependencies that every release has.
+this may import only dependencies that every release has, and `packaging`, which is packed too.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from swarmlet.client.contexts import default_host
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.work import CommandRecord
-from swarmlet.provision import upgrade
 from swarmlet.provision.overlay_filter import turn_on_overlay_filter
 from swarmlet.provision.rolling import RollingRestart
+from swarmlet.provision.versions import refuse_downgrade, refuse_old_nodes
 from swarmlet.rules.commands.records import is_begun
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
@@ -56,6 +56,7 @@ def plan(restart: RollingRestart, hosts: list[dict[str, str]]) -> None:
     its `node`'s id, the new `version`, `is_current` and `may_downgrade`.
     """
     nodes = {node.id: node for node in restart.client.find(pb.Node)}
+    refuse_old_nodes([*nodes.values()])
     if unknown_hosts := [host["name"] for host in hosts if host["node"] not in nodes]:
         raise CliError(
             f"not in this swarm, or locked: {', '.join(unknown_hosts)}. Leave them out with --limit"
@@ -64,7 +65,7 @@ def plan(restart: RollingRestart, hosts: list[dict[str, str]]) -> None:
     guarded = [
         (nodes[node_id], host["version"]) for node_id, host in due.items() if not host["may_downgrade"]
     ]
-    upgrade.refuse_downgrade(guarded, _DOWNGRADE_ADVICE)
+    refuse_downgrade(guarded, _DOWNGRADE_ADVICE)
     click.echo(json.dumps([due[node.id]["name"] for node in restart.in_order(due)]))
 
 

@@ -20,6 +20,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.host import Host, Refused, hosts_from
+from swarmlet.provision.versions import refuse_old_nodes
 from swarmlet.provision.waiting import wait_until
 
 
@@ -47,6 +48,7 @@ def reinstall_broken(
             raise
         wait_until(lambda: _why_no_swarm(options), timeout_seconds)
         client = _connect(options)
+    refuse_old_nodes(client.find(pb.Node))
     reinstall(_broken_nodes(client, options, names))
     for host in done:
         with host.step("wait until the node is back"):

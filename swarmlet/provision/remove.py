@@ -56,6 +56,8 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
     Nothing is changed unless all can be removed.
     """
     client = options.connect()
+    # An old leader may not know what the drain would lose.
+    client.refuse_old_managers()
     finder = HostFinder(client, options, _COMMAND)
     targets = _find_targets(client, options, finder, references)
     nodes = [target.node for target in targets if target.node is not None]

@@ -16,6 +16,7 @@ from typing import Protocol
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.enum_names import by_word, word_of
+from swarmlet.api.releases import runs_too_old
 from swarmlet.api.taskstate import is_ready, is_running
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, NotFound
@@ -97,6 +98,8 @@ class RollingRestart:
         """Moves the node's tasks away, unless that costs a service, a task or data. Raises CliError."""
         if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
             progress.say("not draining, as no task would return to a paused node")
+        elif runs_too_old(node):
+            progress.say("not draining, as the managers cannot stop the tasks of so old a version")
         elif names := services_never_restarted(self.client, node):
             progress.say(f"not draining, as tasks of {', '.join(names)} would not be restarted")
         elif names := self._services_only_on(node):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import click
 
 from swarmlet import version
 from swarmlet.api import pb
+from swarmlet.api.releases import parse_version
 from swarmlet.client.errors import fail_with, failures_of
 from swarmlet.client.options import GlobalOptions
 from swarmlet.provision.destinations import HostFinder
@@ -16,7 +17,7 @@ from swarmlet.provision.host import Host
 from swarmlet.provision.overlay_filter import turn_on_overlay_filter
 from swarmlet.provision.reinstall import reinstall_broken
 from swarmlet.provision.rolling import RollingRestart, unlock_notices
-from swarmlet.provision.versions import version_key
+from swarmlet.provision.versions import refuse_downgrade
 from swarmlet.rules.commands.records import is_begun
 
 
@@ -35,7 +36,7 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
     new = version.current()
 
     def is_downgrade(installed: str) -> bool:
-        return not settings.force and version_key(installed) > version_key(new)
+        return not settings.force and parse_version(installed) > parse_version(new)
 
     has_reinstalled = reinstall_broken(options, names, is_downgrade, settings.timeout_seconds)
     restart = RollingRestart(options, settings.timeout_seconds)
@@ -67,14 +68,3 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
     if not hosts and not has_reinstalled:
         click.echo(f"Nothing to upgrade: the nodes have version {new}.")
     turn_on_overlay_filter(client, new)
-
-
-def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], hint: str) -> None:
-    """Raises CliError if a node has a newer version than the one that it is to get."""
-    fail_with(
-        [
-            f"{node.description.hostname} has the newer version {running}, and would get {new}: {hint}"
-            for node, new in upgrades
-            if version_key(running := node.description.swarmlet_version) > version_key(new)
-        ]
-    )

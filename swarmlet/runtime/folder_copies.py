@@ -1,6 +1,6 @@
 """Keeps what an ended task has written to its own copy of a project's folder, until a volume takes it over.
 
-Swarms below feature level 5 give each task such a copy, and those below 6 one of a file.
+Releases up to 0.3 gave each task such a copy, and those up to 0.4 one of a file.
 Everything blocks, and raises OSError.
 """
 

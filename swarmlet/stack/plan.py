@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
@@ -197,7 +196,7 @@ def make_plan(
         other_users=other_users,
         untouched={key: state.services[name] for key, name in left_out.items()},
         ids=ids,
-        warnings=[*_kept_networks(stack, state), *_early_data(state, payloads), *_scaled_down(services)],
+        warnings=[*_kept_networks(stack, state), *_scaled_down(services)],
         moves=moves,
     )
 
@@ -310,16 +309,6 @@ def _other_users(
             refer_by_id(spec, {**ids, **kept_versions})
             needs = {need for key in used.keys() - kept_versions.keys() for need in users_of.get(key, ())}
             yield ServiceChange(service.id, spec, service, sorted(needs), kept_versions)
-
-
-def _early_data(state: State, payloads: Sequence[PayloadChange]) -> Iterator[str]:
-    """Yields a warning if an older leader might roll out new secrets and configs before other changes."""
-    is_replaced = any(change.current is not None and change.is_new_version for change in payloads)
-    if is_replaced and state.users and state.cluster.feature_level < DEFERRED_DATA_LEVEL:
-        yield (
-            "if the leader runs an older version, services get new secrets and configs at once, before their "
-            'other changes: upgrade all managers; "swarmlet node ls" shows their versions'
-        )
 
 
 def _scaled_down(services: Sequence[ServiceChange]) -> Iterator[str]:

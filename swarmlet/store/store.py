@@ -28,7 +28,7 @@ from swarmlet.api.errors import (
     Unavailable,
     UnknownOutcome,
 )
-from swarmlet.api.features import FEATURE_LEVEL, require_level
+from swarmlet.api.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL, require_level
 from swarmlet.api.ids import new_id
 from swarmlet.store import volume_differences
 from swarmlet.store.authors import acting_as
@@ -89,6 +89,8 @@ class Store:
     ) -> None:
         """Creates an empty store. `feature_level` is the highest that may be applied here."""
         self._feature_level = feature_level
+        self.raise_level: _Fill = lambda _: False
+        """Raises a level below the oldest peer's, and returns whether it did. It precedes any other write."""
         self.view = Tables()
         """The state as it is now; do not hold a result across an await."""
         self._queue = TransactionQueue()
@@ -222,6 +224,13 @@ class Store:
 
         Returns the conflict with which `apply` has refused it, if any.
         """
+        if self.view.feature_level < OLDEST_PEER_LEVEL:
+            with acting_as(None):
+                if conflict := await self._commit_entry(self.raise_level, "", is_batch=False):
+                    return conflict
+        return await self._commit_entry(fill, operation_id, is_batch=is_batch)
+
+    async def _commit_entry(self, fill: _Fill, operation_id: str, *, is_batch: bool) -> SwarmletError | None:
         ticket = Ticket(self.view, is_batch=is_batch)
         prepare = partial(self._prepare, ticket, fill, operation_id)
         try:

@@ -34,7 +34,7 @@ class Dialer:
     """Connects to managers with the present identity."""
 
     def __init__(self, identity_source: Callable[[], Identity], protocol: str = PEER_PROTOCOL) -> None:
-        """`protocol` is asked for in the handshake; managers of an earlier release may not agree to it."""
+        """`protocol` is asked for in the handshake."""
         self._identity_source = identity_source
         self._protocol = protocol
         self._cached_context: tuple[Identity, ssl.SSLContext] | None = None
@@ -65,7 +65,7 @@ class Dialer:
 
 
 def has_negotiated(transport: asyncio.BaseTransport, protocol: str) -> bool:
-    """Whether the other side agreed to the protocol in the handshake; earlier releases may not."""
+    """Whether the other side agreed to the protocol in the handshake."""
     connection: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     return connection is not None and connection.selected_alpn_protocol() == protocol
 

@@ -71,21 +71,36 @@ def by_hand_with_0_1(client, manager, worker):
     return "root"
 
 
+def program_of(client, release):
+    (directory := client.directory / f"build-{release}").mkdir()
+    sources.extract(release, directory / "source")
+    wheel = build_wheel(directory, directory / "source")
+    return client.install(release, Wheel(wheel.name, wheel.read_bytes()))
+
+
+def upgrade_to_the_last_release(client):
+    """Follows the advice with which this version refuses older nodes."""
+    releases = [client.sh(name, "ls -d /opt/swarmlet/*/*") for name in NODES]
+    refusal = client.swarmlet("node upgrade", status=1)
+    assert f"to Swarmlet 0.11 (commit {sources.LAST_RELEASE})" in refusal and "Nothing was changed" in refusal
+    assert [client.sh(name, "ls -d /opt/swarmlet/*/*") for name in NODES] == releases
+    current, client.program = client.program, program_of(client, sources.LAST_RELEASE)
+    client.swarmlet("node upgrade")
+    client.program = current
+
+
 def set_up_with(client, release, manager, worker):
     """Leaves the client with that release, and returns the program of this version."""
-    source = client.directory / "source"
-    sources.extract(release, source)
-    wheel = build_wheel(client.directory, source)
-    current, client.program = client.program, client.install("old", Wheel(wheel.name, wheel.read_bytes()))
+    current, client.program = client.program, program_of(client, release)
     client.swarmlet(f"swarm init {SHARED_KERNEL} --dispatcher-heartbeat 5s root@{manager}")
     client.swarmlet(f"node add {SHARED_KERNEL} root@{worker}")
     return current
 
 
-def by_a_colleague_with_0_2(client, manager, worker):
+def by_a_colleague_with_0_5(client, manager, worker):
     """Returns the user who upgrades, and who cannot log in as the colleague did."""
-    current = set_up_with(client, "927326a", manager, worker)
-    assert client.swarmlet("node ls --format '{{.SwarmletVersion}}'") == "0.2.0\n" * 2
+    current = set_up_with(client, "260df056", manager, worker)
+    assert client.swarmlet("node ls --format '{{.SwarmletVersion}}'") == "0.5.0\n" * 2
     client.program = current
     for name in NODES:
         # With root's id, so that the machines need no sudo.
@@ -107,7 +122,7 @@ def client():
         yield client
 
 
-@pytest.mark.parametrize("set_up", [by_hand_with_0_1, by_a_colleague_with_0_2])
+@pytest.mark.parametrize("set_up", [by_hand_with_0_1, by_a_colleague_with_0_5])
 def test_nodes_are_upgraded_one_by_one_without_changing_specs_or_losing_requests(client, set_up):
     manager, worker = map(client.machines.address, NODES)
     user = set_up(client, manager, worker)
@@ -116,6 +131,7 @@ def test_nodes_are_upgraded_one_by_one_without_changing_specs_or_losing_requests
     specs = "node inspect --format '{{json .Spec}}' node1 node2"
     before = client.swarmlet(specs)
     flags = "--name web --replicas 2 -p 8080:80 --no-resolve-image --stop-grace-period 1s --wait-timeout 5m"
+    upgrade_to_the_last_release(client)
     client.swarmlet(f"service create -q {flags} {IMAGE} busybox httpd -f -p 80 -h /etc")
     is_done, failures = threading.Event(), []
 
@@ -146,15 +162,23 @@ def test_nodes_are_upgraded_one_by_one_without_changing_specs_or_losing_requests
     assert client.swarmlet(specs) == before
     assert "2/2" in client.swarmlet("service ls")
     assert "Nothing to upgrade" in client.swarmlet("node upgrade")
-    heartbeat = "docker -H unix:///run/swarmlet/docker.sock info -f '{{.Swarm.Cluster.Spec.Dispatcher}}'"
-    assert client.sh("node1", heartbeat) == "{5s}"
     assert failures == []
 
 
 @pytest.mark.parametrize(
     "release",
-    ["0de3fd11", "216062fb", "260df056", "c7be2a5a", "828cfa1c", "5497ce71", "99089e0f", "6be63cee"],
-    ids=["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10"],
+    [
+        "0de3fd11",
+        "216062fb",
+        "260df056",
+        "c7be2a5a",
+        "828cfa1c",
+        "5497ce71",
+        "99089e0f",
+        "6be63cee",
+        "ccddd9da",
+    ],
+    ids=["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11"],
 )
 def test_a_project_keeps_its_images_uploads_and_backups_through_an_upgrade(client, release, tmp_path):
     manager, worker = map(client.machines.address, NODES)
@@ -188,6 +212,8 @@ def test_a_project_keeps_its_images_uploads_and_backups_through_an_upgrade(clien
         inside("db", "echo later >>/data/rows")
         client.program = current
 
+        if release != sources.LAST_RELEASE:
+            upgrade_to_the_last_release(client)
         client.swarmlet("node upgrade")
         write(client.directory / "shop", {"site/page": "second\n"})
         client.swarmlet(f"{up} --no-build")

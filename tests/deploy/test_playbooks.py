@@ -140,17 +140,17 @@ def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majori
 ) -> None:
     older = site.machines.directory / "older"
     older.mkdir()
-    sources.extract("927326a", older / "source")
+    sources.extract(sources.LAST_RELEASE, older / "source")
     shutil.copy(build_wheel(older, older / "source"), site.machines.directory / "wheels")
     before = site.machines.run("node2", "readlink", "/opt/swarmlet/current")
-    to_0_2 = ("upgrade", "--limit", "node2", "--extra-vars", "swarmlet_version=0.2.0")
+    to_0_11 = ("upgrade", "--limit", "node2", "--extra-vars", "swarmlet_version=0.11.0")
 
-    downgrade = site.play(*to_0_2, status=2)
+    downgrade = site.play(*to_0_11, status=2)
     # The first of the inventory, which the playbook must not ask then.
     site.machines.power_off(["node1"])
     until(lambda: "node1 Down Active manager" in site.nodes("node3"), "node1 is down")
     settings = "swarmlet_allow_downgrade=true swarmlet_patience_seconds=1"
-    without_majority = site.play(*to_0_2, "--extra-vars", settings, status=2)
+    without_majority = site.play(*to_0_11, "--extra-vars", settings, status=2)
     site.machines.boot("node1")
 
     assert "node2 has the newer version" in downgrade and "node1 is not Ready" in without_majority

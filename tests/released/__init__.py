@@ -9,6 +9,8 @@
 | `dashboard-token` | a token that the state has |
 | `commands.txt`, `metrics.txt` | its commands with their flags; its metrics with their types |
 
+`three-managers` has the same for a swarm of 0.5 with three managers, whose directories are `managerN.tar.gz`.
+
 Never change these files; add a directory for each new release. The keys in them protect nothing else.
 """
 

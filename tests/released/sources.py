@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,6 +36,17 @@ def archive(commit: str, *paths: str) -> bytes:
 def extract(commit: str, directory: Path, *paths: str) -> None:
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive(commit, *paths), check=True)
+
+
+def run_client(source: Path, host: str, *words: str, stdin: str = "") -> str:
+    """Runs a command of the extracted `source` against a daemon, and returns its output."""
+    command = [sys.executable, "-m", "swarmlet", "-H", host, *words]
+    environment = {**os.environ, "PYTHONPATH": str(source)}
+    done = subprocess.run(
+        command, input=stdin, text=True, env=environment, cwd=source, capture_output=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 def restart_daemon(lab, name: str, source: Path | None) -> None:

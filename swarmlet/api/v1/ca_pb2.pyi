@@ -77,7 +77,7 @@ class IssueCertificateRequest(_message.Message):
     @_builtins.property
     def renewal(self) -> Global___RenewalProof:
         """From a node of the swarm whose certificate is not valid, so that it cannot call Renew.
-        `token` is then empty: an older leader would make a new node with it.
+        `token` is then empty.
         """
 
     def __init__(

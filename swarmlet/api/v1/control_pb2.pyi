@@ -698,7 +698,7 @@ class UpdateServiceRequest(_message.Message):
     @_builtins.property
     def moving_routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of routes that another service of the same stack may still have, until the deployment takes
-        them from it. From feature level 4 on.
+        them from it.
         """
 
     @_builtins.property
@@ -1319,7 +1319,7 @@ class UpdateConfigRequest(_message.Message):
     version: _builtins.int
     from_stack: _builtins.bool
     """Whether a stack is being deployed. Then data that was changed outside the stack is replaced only with force,
-    and from feature level 4 on the stack's own services are left to the deployment.
+    and the stack's own services are left to the deployment.
     """
     force: _builtins.bool
     work_id: _builtins.str
@@ -2355,7 +2355,7 @@ class RestoreVolumeRequest(_message.Message):
     """As BackupSnapshot.node; empty: the hostname of `node`."""
     kept_name: _builtins.str
     """Instead of a backup: the volume in which an earlier restore has kept the former data.
-    From feature level 6 on also the one that "compose import" has filled; `name` may then be a path.
+    Also the one that "compose import" has filled; `name` may then be a path.
     """
     work_id: _builtins.str
     @_builtins.property
@@ -2507,7 +2507,7 @@ class StartBackupRequest(_message.Message):
     check: _builtins.bool
     """Checks the repository instead."""
     verify: _builtins.bool
-    """Rehearses the restore of the services instead. From feature level 5 on."""
+    """Rehearses the restore of the services instead."""
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References, as in GetServiceRequest. Empty: all services that have backups, and the swarm's state."""
@@ -2693,7 +2693,7 @@ class ClaimVolumeRequest(_message.Message):
     work_id: _builtins.str
     @_builtins.property
     def owner(self) -> _objects_pb2.UnnamedVolume:
-        """Of an imported volume without a name: the slot whose tasks mount it, and where. From feature level 6 on."""
+        """Of an imported volume without a name: the slot whose tasks mount it, and where."""
 
     def __init__(
         self,
@@ -2961,7 +2961,7 @@ class MoveVolumeResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def claim_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Of all volumes that move together, `claim_id` first. Empty from older leaders, like the fields below."""
+        """Of all volumes that move together, `claim_id` first."""
 
     def __init__(
         self,
@@ -3433,7 +3433,7 @@ class RunTaskRequest(_message.Message):
     accepts_second_writer: _builtins.bool
     """The user has accepted the warning about a second writer, so it is not repeated."""
     read_only_data: _builtins.bool
-    """Mount read-only where the service keeps data. From feature level 5 on."""
+    """Mount read-only where the service keeps data."""
     @_builtins.property
     def spec(self) -> _operations_pb2.ExecSpec:
         """The command takes the place of the service's arguments, not of its entrypoint."""
@@ -3447,7 +3447,7 @@ class RunTaskRequest(_message.Message):
     @_builtins.property
     def service_spec(self) -> _specs_pb2.ServiceSpec:
         """The task has these settings in place of the service's, which stays as it is, and need not exist.
-        `reference` is then their name. From feature level 6 on.
+        `reference` is then their name.
         """
 
     def __init__(

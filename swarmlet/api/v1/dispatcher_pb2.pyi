@@ -561,7 +561,7 @@ class SessionInfo(_message.Message):
     transport: Global___SessionTransport.ValueType
     """For the agent's next session. Leaders that leave it unspecified expect the stream."""
     evicts_unhealthy: _builtins.bool
-    """Whether the leader decides when unhealthy tasks stop. Under older leaders, the agent stops them at once."""
+    """Always true; see swarmlet/api/last_release.py."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -683,7 +683,7 @@ class TaskEndpoint(_message.Message):
     absence: Global___Absence.ValueType
     """An absent task is sent as starting, so that nodes which do not know this field send it no requests."""
     readiness: Global___Readiness.ValueType
-    """Each node prefers the ready tasks among those that it can reach. Older nodes use all active ones."""
+    """Each node prefers the ready tasks among those that it can reach."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.EndpointAddress]: ...
     @_builtins.property
@@ -789,12 +789,12 @@ class ServiceEndpoints(_message.Message):
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Route]:
         """Every node is told of a service that has some. Routers reach its tasks on the ingress network.
-        Routes with options are followed by a placeholder: see `rules/routes/older_nodes.py`.
+        A leader of 0.11 encodes them: see swarmlet/api/last_release.py.
         """
 
     @_builtins.property
     def ipv6_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
-        """Those of `ports` that have an IPv6 host address. There they have a placeholder: see `rules/services/port_targets.py`."""
+        """Those of `ports` that have an IPv6 host address. Only from a leader of 0.11."""
 
     @_builtins.property
     def local_networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceNetwork]:

@@ -792,7 +792,7 @@ class Cluster(_message.Message):
     feature_level: _builtins.int
     """What every manager knows, so that it may be used; see swarmlet/api/features.py. It only rises."""
     router_pull_auth: _builtins.bytes
-    """The login for the router's image. Never told to users. From feature level 4 on."""
+    """The login for the router's image. Never told to users."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -827,7 +827,7 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def notifications(self) -> Global___Notifications:
-        """Absent while they are off. From feature level 3 on: older managers would show the URL."""
+        """Absent while they are off."""
 
     @_builtins.property
     def backups(self) -> Global___ClusterBackups: ...
@@ -837,7 +837,7 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def clock_steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClockStep]:
-        """The last few, the oldest first. From feature level 8 on."""
+        """The last few, the oldest first."""
 
     def __init__(
         self,
@@ -913,7 +913,7 @@ Global___ClockStep: _TypeAlias = ClockStep  # noqa: Y015
 
 @_typing.final
 class Recovery(_message.Message):
-    """How a swarm from a backup continues on new hosts. From feature level 4 on."""
+    """How a swarm from a backup continues on new hosts."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1349,7 +1349,7 @@ class VolumeInventory(_message.Message):
 
     @_builtins.property
     def remote(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The engine's other named volumes, such as those of NFS or a plugin. From feature level 6 on."""
+        """The engine's other named volumes, such as those of NFS or a plugin."""
 
     @_builtins.property
     def shared_mounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2130,7 +2130,7 @@ class NodeStatus(_message.Message):
     is_from_backup: _builtins.bool
     """The node is from a restored backup and has not been heard of since: its host may join as a new node."""
     down_cause: Global___DownCause.ValueType
-    """What `message` says, for programs. Not set below feature level 7."""
+    """What `message` says, for programs. Releases up to 0.5 stored none."""
     clock_offset_seconds: _builtins.int
     """By how much its clock is ahead of the leader's; negative if behind, and 0 within a minute."""
     @_builtins.property
@@ -2282,7 +2282,7 @@ class Node(_message.Message):
 
     @_builtins.property
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]:
-        """The answers to NodeDescription.lease_requests. From feature level 3 on."""
+        """The answers to NodeDescription.lease_requests."""
 
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCaller]:
@@ -2436,7 +2436,7 @@ class UpdateStatus(_message.Message):
     """Of an update that was rolled back automatically: why it failed, and its image."""
     failed_image: _builtins.str
     cannot_roll_back: _builtins.bool
-    """Of a paused update: its automatic rollback was refused. Not set below feature level 7."""
+    """Of a paused update: its automatic rollback was refused. Releases up to 0.5 stored none."""
     first_spec_version: _builtins.int
     """The spec version with which it began, once a change that it goes on with has made another; else 0."""
     first_batch: Global___FirstBatch.ValueType
@@ -2822,7 +2822,7 @@ Global___FollowedTagSpec: _TypeAlias = FollowedTagSpec  # noqa: Y015
 
 @_typing.final
 class FollowedTag(_message.Message):
-    """What the leader knows of a tag that services follow. From feature level 3 on."""
+    """What the leader knows of a tag that services follow."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3110,7 +3110,7 @@ class Service(_message.Message):
 
     @_builtins.property
     def last_good(self) -> Global___LastGoodRevision:
-        """Absent until the service's first change at feature level 9. Read it with `rules.services.updates.last_good_spec`."""
+        """Releases up to 0.7 stored none. Read it with `rules.services.updates.last_good_spec`."""
 
     @_builtins.property
     def known_ports(self) -> Global___KnownPorts: ...
@@ -3414,7 +3414,7 @@ class TaskStatus(_message.Message):
 
     @_builtins.property
     def cause(self) -> Global___TaskCause:
-        """What the managers' `err` or `message` says, for programs. Absent below feature level 7."""
+        """What the managers' `err` or `message` says, for programs. Releases up to 0.5 stored none."""
 
     @_builtins.property
     def not_ready(self) -> Global___TaskNotReady:
@@ -3916,7 +3916,7 @@ class Task(_message.Message):
     moves_from: _builtins.str
     """A task of the same slot on another node, which it takes the place of once it runs."""
     moves_to: _builtins.str
-    """With `moves_from`: the id of the node that it is to get. An older leader chooses one itself."""
+    """With `moves_from`: the id of the node that it is to get."""
     keeps_room_on: _builtins.str
     """The node on which its predecessor was stopped for a backup, a restore or a move."""
     takes_place_of: _builtins.str
@@ -3928,20 +3928,20 @@ class Task(_message.Message):
     its start; counted where the restart policy has a max_delay.
     """
     sequence: _builtins.int
-    """Counts the tasks of its slot, from 1. Set from feature level 8 on. A task that outlasts its successors
+    """Counts the tasks of its slot, from 1. A task that outlasts its successors
     gets a new number.
     """
     left_volumes_on: _builtins.str
     """The hostname of the node with the slot's sticky volumes, if this task had to go to another one."""
     one_off: Global___OneOff.ValueType
-    """Its slot then only says whose volumes it has. From feature level 3 on."""
+    """Its slot then only says whose volumes it has."""
     rollback_image: _builtins.str
     """The image of the service's previous spec, which the node's image cleanup keeps; empty if it has no other.
     Absent in the tasks of older leaders.
     """
     may_return: _builtins.bool
     """With the desired state Shutdown: its agent is not told so yet, and it may get its place back if the
-    node returns. An older leader stops it.
+    node returns.
     """
     stop_grace_period_ns: _builtins.int
     """Set when it is told to stop, if its service has newer settings that count in place of its spec's."""
@@ -3956,7 +3956,7 @@ class Task(_message.Message):
     """
     is_archived: _builtins.bool
     """It ran before its service was stopped and started again, and is kept only for its log. It is no evidence
-    of where data is. An older leader deletes it.
+    of where data is.
     """
     stop_signalled_at: _builtins.float
     """When it got its stop signal, in seconds of its host's monotonic clock. Set only in its node's own records."""
@@ -3996,7 +3996,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]:
-        """Those that it takes over from its slot, and those that it has made for it. From feature level 4 on."""
+        """Those that it takes over from its slot, and those that it has made for it."""
 
     @_builtins.property
     def shared_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -4123,7 +4123,7 @@ Global___Replacement: _TypeAlias = Replacement  # noqa: Y015
 
 @_typing.final
 class TaskDrain(_message.Message):
-    """How far a running task is with leaving a node that is drained or shuts down. An older leader ignores it."""
+    """How far a running task is with leaving a node that is drained or shuts down."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -4176,7 +4176,7 @@ class Network(_message.Message):
     STACK_NAMES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     node_feature_level: _builtins.int
-    """The feature level that a node must know to get tasks on this network."""
+    """Only earlier releases set and read it."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -4575,7 +4575,7 @@ Global___CertificateFailure: _TypeAlias = CertificateFailure  # noqa: Y015
 
 @_typing.final
 class Certificate(_message.Message):
-    """For HTTPS on the names of routes. From feature level 3 on."""
+    """For HTTPS on the names of routes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -4596,7 +4596,7 @@ class Certificate(_message.Message):
     unreachable: _builtins.str
     """Why nothing is ordered: how the name does not reach the swarm, or that a wildcard has no DNS provider."""
     lacks_dns: _builtins.bool
-    """With `unreachable`: the name has no address, or the wildcard no provider. Not set below feature level 7."""
+    """With `unreachable`: the name has no address, or the wildcard no provider. Releases up to 0.5 stored none."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -4748,7 +4748,7 @@ Global___PushedImageSpec: _TypeAlias = PushedImageSpec  # noqa: Y015
 
 @_typing.final
 class PushedImage(_message.Message):
-    """An image that only the nodes' engines have; their descriptions say which. From feature level 4 on."""
+    """An image that only the nodes' engines have; their descriptions say which."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -4900,7 +4900,7 @@ class VolumeMove(_message.Message):
     error: _builtins.str
     is_cancelled: _builtins.bool
     filled_volume: _builtins.str
-    """Nothing is copied: this volume on the target has the new data. From feature level 4 on."""
+    """Nothing is copied: this volume on the target has the new data."""
     kept_as: _builtins.str
     """With `filled_volume`: the volume that gets the data which the target had before, if it had any."""
     @_builtins.property
@@ -4962,8 +4962,8 @@ Global___PendingVolumeMark: _TypeAlias = PendingVolumeMark  # noqa: Y015
 
 @_typing.final
 class VolumeClaim(_message.Message):
-    """Binds the tasks that use a local volume to the node that has its data. From feature level 2 on.
-    From level 6 on, a name that begins with a slash is a path of that node.
+    """Binds the tasks that use a local volume to the node that has its data.
+    A name that begins with a slash is a path of that node.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -5015,7 +5015,7 @@ class VolumeClaim(_message.Message):
 
     @_builtins.property
     def uses(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeUse]:
-        """Who has mounted it. This outlives the services. From feature level 6 on."""
+        """Who has mounted it. This outlives the services."""
 
     @_builtins.property
     def chosen_at(self) -> _timestamp_pb2.Timestamp:

@@ -116,7 +116,7 @@ class ExecInput(_message.Message):
     @_builtins.property
     def pipe_from(self) -> Global___ExecCall:
         """The rest of the input is the output of this command in another task of the node, in the frames of
-        swarmlet/backups/restic/frames.py. For nodes of feature level 4.
+        swarmlet/backups/restic/frames.py.
         """
 
     def __init__(
@@ -615,7 +615,7 @@ class VolumeCall(_message.Message):
 
     @_builtins.property
     def mark(self) -> _objects_pb2.VolumeMark:
-        """These three from feature level 4 on. Marking a volume that does not exist does nothing."""
+        """Marking a volume that does not exist does nothing."""
 
     @_builtins.property
     def install(self) -> Global___VolumeInstall: ...
@@ -805,7 +805,7 @@ class VolumeInstall(_message.Message):
     def mark(self) -> _objects_pb2.VolumeMark: ...
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The driver options with which services mount the volume. From feature level 10 on."""
+        """The driver options with which services mount the volume."""
 
     def __init__(
         self,

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmlet/api/v1/options.proto\x12\x0bswarmlet.v1\x1a google/protobuf/descriptor.proto:/\n\x06\x61lways\x12\x1d.google.protobuf.FieldOptions\x18\xd1\x86\x03 \x01(\x08:1\n\x08internal\x12\x1d.google.protobuf.FieldOptions\x18\xd2\x86\x03 \x01(\x08:-\n\x04\x62\x61re\x12\x1d.google.protobuf.FieldOptions\x18\xd3\x86\x03 \x01(\x08:3\n\ndocker_api\x12\x1d.google.protobuf.FieldOptions\x18\xd4\x86\x03 \x01(\t:.\n\x05level\x12\x1d.google.protobuf.FieldOptions\x18\xd5\x86\x03 \x01(\r:0\n\x07\x66\x65\x61ture\x12\x1d.google.protobuf.FieldOptions\x18\xd6\x86\x03 \x01(\t:1\n\x04word\x12!.google.protobuf.EnumValueOptions\x18\xd1\x86\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmlet/api/v1/options.proto\x12\x0bswarmlet.v1\x1a google/protobuf/descriptor.proto:/\n\x06\x61lways\x12\x1d.google.protobuf.FieldOptions\x18\xd1\x86\x03 \x01(\x08:1\n\x08internal\x12\x1d.google.protobuf.FieldOptions\x18\xd2\x86\x03 \x01(\x08:-\n\x04\x62\x61re\x12\x1d.google.protobuf.FieldOptions\x18\xd3\x86\x03 \x01(\x08:3\n\ndocker_api\x12\x1d.google.protobuf.FieldOptions\x18\xd4\x86\x03 \x01(\t:1\n\x04word\x12!.google.protobuf.EnumValueOptions\x18\xd1\x86\x03 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)

@@ -14,8 +14,6 @@ ALWAYS_FIELD_NUMBER: _builtins.int
 INTERNAL_FIELD_NUMBER: _builtins.int
 BARE_FIELD_NUMBER: _builtins.int
 DOCKER_API_FIELD_NUMBER: _builtins.int
-LEVEL_FIELD_NUMBER: _builtins.int
-FEATURE_FIELD_NUMBER: _builtins.int
 WORD_FIELD_NUMBER: _builtins.int
 always: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
 """Written even when empty or absent: Docker has no omitempty on this field, or
@@ -29,8 +27,5 @@ docker_api: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptio
 """The first version of Docker's API that has the field, such as "1.44"; "none" if Docker lacks it.
 An update by a client that does not know the field keeps its value.
 """
-level: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.int]
-"""The feature level that a swarm needs before the field may be set, and what the refusal calls the field."""
-feature: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
 word: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.EnumValueOptions, _builtins.str]
 """Docker's word for the value where it is not the lower-case name with dashes."""

@@ -717,11 +717,11 @@ class FileTarget(_message.Message):
     gid: _builtins.str
     mode: _builtins.int
     archive_part: _builtins.int
-    """Of a config, from feature level 4 on. Counts from 1: the data of the configs with this name, in this order, is
+    """Of a config. Counts from 1: the data of the configs with this name, in this order, is
     a compressed tar archive, whose content the task gets (see runtime/project_files.py).
     """
     writable: _builtins.bool
-    """Of a config, from feature level 4 on: the task may change its own copy."""
+    """Of a config: the task may change its own copy."""
     def __init__(
         self,
         *,
@@ -754,7 +754,7 @@ class SecretReference(_message.Message):
     def file(self) -> Global___FileTarget: ...
     @_builtins.property
     def env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Names of environment variables that get the data too. From feature level 4 on."""
+        """Names of environment variables that get the data too."""
 
     def __init__(
         self,
@@ -1386,9 +1386,7 @@ class Placement(_message.Message):
     sticky_wait_ns: _builtins.int
     """How long a task with sticky volumes waits for a node that is down, drained or paused; absent: 5 min."""
     single_writer: _builtins.bool
-    """No two tasks of the service write to one local volume. Absent: that gets a warning. False: it is intended.
-    From feature level 4 on.
-    """
+    """No two tasks of the service write to one local volume. Absent: that gets a warning. False: it is intended."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1841,8 +1839,6 @@ Global___ForwardAuth: _TypeAlias = ForwardAuth  # noqa: Y015
 
 @_typing.final
 class RouteOptions(_message.Message):
-    """From feature level 4 on."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -1915,7 +1911,7 @@ Global___RouteOptions: _TypeAlias = RouteOptions  # noqa: Y015
 
 @_typing.final
 class Route(_message.Message):
-    """Leads HTTPS requests for a name to the tasks of a service. From feature level 3 on."""
+    """Leads HTTPS requests for a name to the tasks of a service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1982,7 +1978,7 @@ Global___EndpointSpec: _TypeAlias = EndpointSpec  # noqa: Y015
 
 @_typing.final
 class Canary(_message.Message):
-    """A rollout is held once so many tasks have the new revision. From feature level 3 on."""
+    """A rollout is held once so many tasks have the new revision."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2052,8 +2048,6 @@ Global___PreStartStep: _TypeAlias = PreStartStep  # noqa: Y015
 
 @_typing.final
 class PreStart(_message.Message):
-    """From feature level 3 on."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     STEPS_FIELD_NUMBER: _builtins.int
@@ -2078,7 +2072,7 @@ Global___PreStart: _TypeAlias = PreStart  # noqa: Y015
 
 @_typing.final
 class BackupPolicy(_message.Message):
-    """When a service's data is backed up, and how it becomes consistent. From feature level 4 on."""
+    """When a service's data is backed up, and how it becomes consistent."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2123,9 +2117,7 @@ Global___BackupPolicy: _TypeAlias = BackupPolicy  # noqa: Y015
 
 @_typing.final
 class DisruptionBudget(_message.Message):
-    """No planned act stops a running replica if more than `max_unavailable` would then be missing.
-    From feature level 7 on.
-    """
+    """No planned act stops a running replica if more than `max_unavailable` would then be missing."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2819,18 +2811,18 @@ class RouterConfig(_message.Message):
     proxy_protocol: _builtins.bool
     """Those proxies may also name the client with the PROXY protocol."""
     access_log: _builtins.bool
-    """A line for each request in the router's log. From feature level 4 on."""
+    """A line for each request in the router's log."""
     keep_paths: _builtins.bool
-    """Tasks get paths with "//" as they were sent, and ";" in queries as "%3B". From feature level 4 on."""
+    """Tasks get paths with "//" as they were sent, and ";" in queries as "%3B"."""
     no_metrics: _builtins.bool
-    """The router does not count requests, which saves CPU time. From feature level 4 on."""
+    """The router does not count requests, which saves CPU time."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Which nodes run it; empty: all that can."""
 
     @_builtins.property
     def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Address ranges of proxies whose X-Forwarded headers count. From feature level 4 on."""
+        """Address ranges of proxies whose X-Forwarded headers count."""
 
     def __init__(
         self,
@@ -2889,7 +2881,7 @@ Global___BackupRetention: _TypeAlias = BackupRetention  # noqa: Y015
 
 @_typing.final
 class BackupConfig(_message.Message):
-    """The swarm's restic repository. From feature level 4 on."""
+    """The swarm's restic repository."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -118,7 +118,7 @@ class StoreChange(_message.Message):
     expected_version: _builtins.int
     """The version that the writer saw; an update or delete of another one is refused."""
     has_volume_differences: _builtins.bool
-    """Whether `names` and `empty` of a node's volumes list only what was added or removed. From feature level 10 on."""
+    """Whether `names` and `empty` of a node's volumes list only what was added or removed."""
     @_builtins.property
     def object(self) -> Global___StoreObject:
         """The whole object; for a delete its id is enough."""

@@ -141,6 +141,7 @@ def check(options: GlobalOptions, detach: bool) -> None:
 
 def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> None:
     """Queues the backup jobs and, unless `detach`, reports each as it ends. Raises CliError if one fails."""
+    client.accepts_managers = True
     pending = dict(client.write(client.control.StartBackup, request).runs)
     errors = []
     while pending and not detach:

@@ -49,6 +49,7 @@ def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: boo
 
     def plan() -> InstallPlan:
         flags = _daemon_flags()
+        _refuse_old_peers(flags)
         return plan_install(
             flags,
             program=_program(),
@@ -144,6 +145,24 @@ def _program() -> Path:
     if not program.is_file():
         raise CliError(f"there is no {program}: install Swarmlet with pip, and run its command swarmlet")
     return program
+
+
+def _refuse_old_peers(flags: DaemonFlags) -> None:
+    """Raises CliError or FailedPrecondition if this host is a manager, and other nodes are too old."""
+    from swarmlet.client import pb
+    from swarmlet.node.state.directory import refuse_old_manager
+    from swarmlet.provision.versions import refuse_old_nodes
+
+    if os.access(flags.state_dir, os.R_OK):
+        refuse_old_manager(flags.state_dir)
+    try:
+        client = GlobalOptions(str(flags.socket), timeout_seconds=5, stale=True).connect()
+        own_id, nodes = client.read(client.local.Info, pb.SwarmInfoRequest()).node_id, client.find(pb.Node)
+    except CliError:
+        # The daemon does not run, is locked, or is no manager.
+        return
+    if not _runs_this_version(flags.socket):
+        refuse_old_nodes([node for node in nodes if node.id != own_id])
 
 
 def _runs_this_version(socket: Path) -> bool:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import for_flag, names, words
@@ -241,6 +242,7 @@ def _set_role(
     from swarmlet.api.enum_names import word_of
 
     client = options.connect()
+    client.accepts_managers = role == pb.NODE_ROLE_WORKER
 
     def edit(swarm_node: pb.Node) -> None:
         swarm_node.spec.role = role
@@ -276,11 +278,21 @@ def _change(
 
     def edit_and_warn(swarm_node: pb.Node) -> None:
         edit(swarm_node)
-        losses = losses_of(client, nodes=[swarm_node], finds_outages=finds_outages)
+        losses = _known_losses(client, nodes=[swarm_node], finds_outages=finds_outages)
         warnings.announce(without_explained_outages(losses))
 
     response = client.update(pb.Node, reference, edit_and_warn, force=force, losses_shown=True)
     warn(response.warnings, f"WARNING: {reference}: ")
+
+
+def _known_losses(client: Client, **change: Any) -> Sequence[pb.Loss]:
+    """Returns a change's losses; none if the leader is too old to tell, which must not block the way out."""
+    try:
+        return losses_of(client, **change)
+    except CliError as error:
+        if str(error) != TOO_OLD:
+            raise
+        return ()
 
 
 @node.command("rm", usage="[OPTIONS] NODE [NODE...]", completes=_complete)
@@ -311,11 +323,12 @@ def rm(
     if wait_timeout is not None:
         raise CliError("--wait-timeout needs --uninstall")
     client = options.connect()
+    client.accepts_managers = True
 
     def remove(reference: str) -> None:
         swarm_node = client.only_node(reference)
         if force or swarm_node.status.state != pb.NODE_STATE_READY:
-            Warnings().announce(losses_of(client, removed_node_ids=[swarm_node.id]))
+            Warnings().announce(_known_losses(client, removed_node_ids=[swarm_node.id]))
         try:
             response = client.remove(pb.Node, swarm_node.id, force=force, losses_shown=True)
         except DaemonError as error:

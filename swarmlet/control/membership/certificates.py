@@ -13,6 +13,7 @@ from datetime import datetime
 
 from cryptography import x509
 
+from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.errors import (
     FailedPrecondition,
@@ -21,8 +22,9 @@ from swarmlet.api.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmlet.api.features import SIGNING_TIME_LEVEL, require_level
+from swarmlet.api.features import OLDEST_PEER_LEVEL, require_level
 from swarmlet.api.ids import id_from
+from swarmlet.api.releases import OLDEST_PEER, OLDEST_PEER_COMMIT
 from swarmlet.ca import renewal_proof, rotation, tokens
 from swarmlet.ca.identity import subject_of
 from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, role_name
@@ -63,7 +65,8 @@ class CertificateAuthority:
         with a renewal's proof admits nobody: see `_renew_by_proof`.
 
         Raises Unauthenticated for a token that is not (or no longer) the cluster's, VersionTooOld for a
-        manager that could not follow the others, InvalidArgument, NotLeader, Unavailable or UnknownOutcome.
+        manager that could not follow the others, FailedPrecondition for any node that is too old,
+        InvalidArgument, NotLeader, Unavailable or UnknownOutcome.
         """
         if not self.consensus.is_leader:
             raise not_leader(self.consensus)
@@ -73,6 +76,11 @@ class CertificateAuthority:
         role = tokens.role_for(request.token, cluster.join_tokens)
         if role is None:
             raise Unauthenticated(_INVALID_TOKEN)
+        if request.feature_level < OLDEST_PEER_LEVEL:
+            raise FailedPrecondition(
+                f"Swarmlet on this host is older than {OLDEST_PEER} (commit {OLDEST_PEER_COMMIT}), and "
+                f"the swarm has {__version__}: install that version here, and join again"
+            )
         if role == pb.NODE_ROLE_MANAGER:
             require_level(cluster.feature_level, request.feature_level)
         if request.availability not in pb.NodeAvailability.values():
@@ -250,7 +258,8 @@ class CertificateAuthority:
             now=self.now(),
             lifetime=node_lifetime(cluster.spec.ca_config.node_cert_expiry_ns),
             role_version=node.version.index if node is not None else 0,
-            begins_with_root=feature_level >= SIGNING_TIME_LEVEL,
+            # A node that returns with an old release may count the age from there, and renew without end.
+            begins_with_root=feature_level >= OLDEST_PEER_LEVEL,
         )
 
     async def _add(self, node: pb.Node) -> None:

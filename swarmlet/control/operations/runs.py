@@ -18,7 +18,6 @@ from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from, new_id
 from swarmlet.api.taskstate import UNDEPLOYED_PREFIX, is_occupying, is_terminal, is_to_run
 from swarmlet.control.agents import AgentCaller, TransientError
@@ -252,7 +251,6 @@ def _with_spec(view: Tables, requested: pb.ServiceSpec, checks: AdmissionChecks)
     resolve_networks(view, spec)
     check_references(view, spec, checks, pb.ServiceSpec())
     check_allowed(view, spec)
-    require_features(spec, view.feature_level)
     current = view.services.by_name(spec.name)
     if current is None:
         return pb.Service(id=UNDEPLOYED_PREFIX + id_from("service", spec.name), spec=spec)

@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
-from swarmlet.api.field_marks import require_features
 from swarmlet.api.wire import ELECTION_TICKS_MAX
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
@@ -44,7 +43,6 @@ class Clusters(ControlBase):
             changed = pb.Cluster()
             changed.CopyFrom(current)
             if request.HasField("spec"):
-                require_features(request.spec, transaction.view.feature_level, current.spec)
                 validate_cluster_changes(request.spec, current.spec)
                 for check in self.checks.cluster_change:
                     check(transaction.view, request.spec)

@@ -7,6 +7,7 @@ from contextlib import suppress
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.releases import describe_too_old, runs_too_old
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_node
@@ -143,6 +144,8 @@ class Nodes(ControlBase):
 
 def _check_version(view: Tables, node: pb.Node) -> None:
     """Raises FailedPrecondition if the node's version is too old for the cluster's state."""
+    if runs_too_old(node):
+        raise FailedPrecondition(f"{describe_too_old([node])} Upgrade that node first.")
     node_level = node.description.feature_level
     # Before its first session nothing is known of a node.
     if node.description.HasField("engine") and node_level < view.feature_level:

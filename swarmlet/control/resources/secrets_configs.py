@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control import filters
@@ -249,7 +248,7 @@ def _change(
             for reference in service.spec.task_template.container_spec.secrets:
                 if reference.env and reference.secret_id in earlier:
                     variable_value(reference, latest.spec.data)
-            if _is_deferred(transaction.view, service, request):
+            if _is_deferred(service, request):
                 continue
             new_data = NewData(_with_latest(service, table.kind, earlier, latest.id))
             try:
@@ -267,17 +266,13 @@ def _content(version: pb.Secret | pb.Config) -> tuple[bytes, pb.Driver]:
     return version.spec.data, version.spec.templating
 
 
-def _is_deferred(
-    view: Tables, service: pb.Service, request: pb.UpdateConfigRequest | pb.UpdateSecretRequest
-) -> bool:
+def _is_deferred(service: pb.Service, request: pb.UpdateConfigRequest | pb.UpdateSecretRequest) -> bool:
     """Whether the caller updates the service itself, together with the rest of its spec."""
     if service.id in request.deferred_service_ids:
         return True
-    # Docker's client and earlier Swarmlet versions list no deferred services, but update the stack's services
-    # next. The stack editor of an older manager does not update them, hence the feature level check.
+    # Docker's client lists no deferred services, but updates the stack's services next.
     stack = request.spec.labels.get(STACK_LABEL)
-    is_own = request.from_stack and stack is not None and service.spec.labels.get(STACK_LABEL) == stack
-    return is_own and view.feature_level >= DEFERRED_DATA_LEVEL
+    return request.from_stack and stack is not None and service.spec.labels.get(STACK_LABEL) == stack
 
 
 def _apply_request(spec: pb.ConfigSpec | pb.SecretSpec, requested: pb.ConfigSpec | pb.SecretSpec) -> None:

@@ -14,7 +14,6 @@ from enum import Flag, auto
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.field_marks import require_features
 from swarmlet.api.jobs import begin_run, is_empty_job, schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
@@ -141,7 +140,6 @@ def _check(
     if Scope.SETTINGS in scope:
         # The exception: a service whose privilege was withdrawn can only be changed so that it drops it.
         check_allowed(view, spec)
-        require_features(spec, view.feature_level, current.spec)
         if refusal := second_writer_refusal(spec, current.spec, view.nodes):
             raise FailedPrecondition(refusal)
         for check in checks.service_support:

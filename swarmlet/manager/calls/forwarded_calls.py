@@ -81,7 +81,7 @@ def forwarded_node(context: grpc.aio.ServicerContext[Any, Any], is_removed: Call
 
 @contextmanager
 def _refusal_is_temporary() -> Iterator[None]:
-    """Turns a refusal into Unavailable: it may be meant for this manager, or come from an older leader."""
+    """Turns a refusal into Unavailable: it may be meant for this manager."""
     try:
         yield
     except PermissionDenied as error:

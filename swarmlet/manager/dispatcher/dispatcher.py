@@ -28,6 +28,7 @@ import structlog
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletError, Unavailable
 from swarmlet.api.pb import TaskState
+from swarmlet.api.releases import is_too_old
 from swarmlet.ca import rotation
 from swarmlet.manager.dispatcher import transport_switch, validation
 from swarmlet.manager.dispatcher.assignments import change_filters, standalone_containers
@@ -481,11 +482,14 @@ class Dispatcher:
         """Stores the node as READY, and returns its new session.
 
         If the agent's `first` message says that it is not ready, stores the node as DOWN and returns None.
+        Raises FailedPrecondition if its version is too old.
         """
         if first.HasField("not_ready"):
             await self._liveness.not_ready(node_id, first.not_ready.reason)
             return None
         hello = first.hello
+        if is_too_old(hello.description.swarmlet_version):
+            await self._liveness.refuse(node_id, hello.description.swarmlet_version)
         period_seconds = self._jittered(self._period_seconds())
         if hello.HasField("clock"):
             self._clocks.note(node_id, hello.clock)

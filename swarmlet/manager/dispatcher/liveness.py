@@ -18,11 +18,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from typing import NoReturn
 
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound, SwarmletError
+from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.api.releases import OLDEST_PEER, runs_too_old
 from swarmlet.manager.heartbeats import MISSED_PERIODS
 from swarmlet.rules.data.inventories import with_known_volumes
 from swarmlet.rules.nodes.departure import (
@@ -59,6 +61,8 @@ POLL_SECONDS = 0.05
 _LATE_SECONDS = 0.005
 """A timer that is later than this shows that the event loop is busy."""
 SOURCE_ADDRESSES_MAX = 4
+REFUSED_GRACE_SECONDS = 60.0
+"""How long a node that is too old may be silent. It has no session, and so cannot announce its upgrade."""
 
 log = structlog.get_logger(__name__)
 
@@ -188,6 +192,27 @@ class Liveness:
             if await self._store.time_slicer.run(functools.partial(self._is_change, node_id, as_ready)):
                 await self._store.update(functools.partial(_make_ready, node_id, as_ready))
 
+    async def refuse(self, node_id: str, version: str) -> NoReturn:
+        """Stores the version of a node that is too old for a session, and raises FailedPrecondition.
+
+        The node's state stays, and each refused hello is a sign of life: its tasks keep running, so they must
+        not be replaced. The error is not NotFound, on which an agent stops its tasks.
+        """
+
+        def store_version(transaction: Transaction) -> None:
+            node = transaction.get(pb.Node, node_id)
+            if node is None:
+                raise unknown_node(node_id)
+            if node.description.swarmlet_version != version:
+                with transaction.edit(node) as changed:
+                    changed.description.swarmlet_version = version
+
+        await self._store.update(store_version)
+        raise FailedPrecondition(
+            f"this node runs Swarmlet {version}, and the leader needs {OLDEST_PEER} or newer: "
+            f'run "swarmlet node upgrade {self._store.view.hostname(node_id)}"'
+        )
+
     def _is_change(self, node_id: str, as_ready: Callable[[pb.Node], pb.Node]) -> bool:
         """Whether the node is missing from the store, or marking it READY with `as_ready` would change it."""
         node = self._store.view.nodes.get(node_id)
@@ -253,7 +278,10 @@ class Liveness:
         contact, node = self._contacts.get(node_id), self._store.view.nodes.get(node_id)
         if contact is None:
             return math.inf
-        return contact.at + max(contact.grace_seconds, 0 if node is None else restart_grace_seconds(node))
+        if node is None:
+            return contact.at + contact.grace_seconds
+        refused_seconds = REFUSED_GRACE_SECONDS if runs_too_old(node) else 0
+        return contact.at + max(contact.grace_seconds, restart_grace_seconds(node), refused_seconds)
 
     def _late_at(self, at: float) -> list[str]:
         """Returns the ids of the nodes whose deadline is not after `at`."""

@@ -80,7 +80,7 @@ def takes_over_data(view: Tables, task: pb.Task, old: pb.Task, node_id: str) -> 
 def _inherits_task_files(task: pb.Task, old: pb.Task) -> bool:
     """Whether the task mounts a volume where the old task had a private copy of project files.
 
-    Tasks have private copies of directories below feature level 5, and of single files below level 6. The old
+    Tasks have private copies of directories if release 0.3 deployed them, and of files if 0.4 did. The old
     task's node transfers the written data to the volume.
     """
     if saved_files(task.spec.container_spec).keys() & writable_configs(old.spec.container_spec):

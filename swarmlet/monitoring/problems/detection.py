@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, Flag, auto
 from typing import Final, NamedTuple
 
+from swarmlet.api.releases import OLDEST_PEER, is_too_old
 from swarmlet.monitoring.health import FAILURE_SECONDS, START_SECONDS, Health
 from swarmlet.monitoring.rows import Row
 from swarmlet.registry.pinning import LOGIN_ADVICE, RATE_LIMIT
@@ -400,6 +401,22 @@ def copy_problem(node: Row) -> Problem | None:
     title = f"A copy of node {node['name']} is running"
     return Problem(
         WARNING, "node", f"copy-of-{node['id']}", title, "\n".join(node["copies"]), advice=f"{REMEDY}."
+    )
+
+
+def version_problem(node: Row) -> Problem | None:
+    """Returns a warning if the node's release is too old to run beside this one."""
+    if not is_too_old(node["version"]):
+        return None
+    name = node["name"]
+    demotion = f'"swarmlet node demote {name}", and then ' if node["role"] == "manager" else ""
+    return Problem(
+        WARNING,
+        "node",
+        f"version-of-{node['id']}",
+        f"Node {name} runs Swarmlet {node['version']}, and gets no tasks",
+        f"The managers refuse releases before {OLDEST_PEER}. They neither see nor change its tasks.",
+        advice=f'Run {demotion}"swarmlet node upgrade {name}".',
     )
 
 

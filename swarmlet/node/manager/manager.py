@@ -47,6 +47,7 @@ from swarmlet.manager.dispatcher.transport_switch import migrate_sessions
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
+from swarmlet.manager.features import raise_before_writing
 from swarmlet.manager.grpc import DispatcherService, ForwardedCallsService
 from swarmlet.manager.images.follower import CheckTag, ImageFollower
 from swarmlet.manager.images.replicator import ImageReplicator
@@ -141,6 +142,7 @@ class Manager:
         self._guard = PeerGuard(self.raft, self._peer_roles)
         self._streams = PeerStreams(self._guard.on_message)
         self.store.attach(self.raft)
+        self.store.raise_level = partial(raise_before_writing, node_id)
         self.dispatcher = Dispatcher(
             self.store,
             sources=ASSIGNMENT_SOURCES,

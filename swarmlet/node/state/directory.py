@@ -27,6 +27,7 @@ from typing import Any, TypeVar
 
 from swarmlet import __version__
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.releases import OLDEST_PEER, OLDEST_PEER_COMMIT, is_too_old
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.util.files import make_directory, replace_file, sync_directory
 
@@ -115,7 +116,7 @@ class StateDir:
 
     def _check_format(self) -> None:
         """Raises FailedPrecondition for a directory that only a newer version can read."""
-        stored_format, writer = self._recorded_version()
+        stored_format, writer = _recorded_version(self.path)
         if stored_format > FORMAT:
             raise FailedPrecondition(
                 f"the state directory {self.path} was written by Swarmlet {writer} in format "
@@ -124,16 +125,13 @@ class StateDir:
                 "remove the directory and let this node join again"
             )
 
-    def _recorded_version(self) -> tuple[int, str]:
-        """Returns the format and version of the directory; 0 and "" if no daemon has recorded them yet."""
-        path = self.path / "version.json"
-        return _read_json(
-            path, lambda values: (int(values["format"]), str(values["version"])), "remove it"
-        ) or (0, "")
-
     def note_version(self) -> None:
-        """Records that this version uses the directory; call it before writing anything else here."""
-        if self._recorded_version() != (FORMAT, __version__):
+        """Records that this version uses the directory; call it before writing anything else here.
+
+        Raises as `refuse_old_manager`.
+        """
+        refuse_old_manager(self.path)
+        if _recorded_version(self.path) != (FORMAT, __version__):
             values = {"format": FORMAT, "version": __version__}
             replace_file(self.path / "version.json", [json.dumps(values).encode()])
 
@@ -223,6 +221,30 @@ def _read_json(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
         raise FailedPrecondition(f"{path} cannot be read by this user: check its owner") from error
     except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
         raise FailedPrecondition(f"{path} is damaged ({error}); {remedy}") from error
+
+
+def refuse_old_manager(path: Path) -> None:
+    """Raises FailedPrecondition if a release that is too old has last run in `path`, beside other managers.
+
+    They may still run it. This reads only files that autolock does not seal.
+    """
+    _, version = _recorded_version(path)
+    if not is_too_old(version) or not any((path / "raft").glob("*")):
+        return
+    membership = _read_json(path / "node.json", _parse_membership, "restore it from a backup")
+    if membership is not None and set(membership.managers) - {membership.advertise_addr}:
+        raise FailedPrecondition(
+            f"Swarmlet {version} has last run in {path}, with other managers. Install Swarmlet {OLDEST_PEER} "
+            f"(commit {OLDEST_PEER_COMMIT}) on all nodes first, and let it start here. "
+            "The state is unchanged."
+        )
+
+
+def _recorded_version(path: Path) -> tuple[int, str]:
+    """Returns the format and version of a directory; 0 and "" if no daemon has recorded them yet."""
+    return _read_json(
+        path / "version.json", lambda values: (int(values["format"]), str(values["version"])), "remove it"
+    ) or (0, "")
 
 
 def _parse_membership(values: dict[str, Any]) -> Membership:

@@ -129,7 +129,7 @@ def archive_targets(container: pb.ContainerSpec) -> set[str]:
 
 
 def writable_copies(container: pb.ContainerSpec) -> set[str]:
-    """The targets where each task writes to a copy of its own, as all folders were below feature level 5."""
+    """The targets where each task writes to a copy of its own, as all folders were up to release 0.3."""
     if COPIES_LABEL in container.labels:
         return set()
     return writable_configs(container) & archive_targets(container)

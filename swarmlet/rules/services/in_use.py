@@ -16,8 +16,6 @@ Reference = tuple[str, str]
 """A kind of object, with an object's id or a pushed image's name."""
 REMOVED = "removed"
 """The `replaced_by` of a secret or config that a user has removed while it was in use.
-
-It needs no feature level: to older managers it is an earlier version, which they hide and collect too.
 """
 
 

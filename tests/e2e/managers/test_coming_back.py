@@ -4,6 +4,7 @@ import asyncio
 import shutil
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import grpc
 import pytest
@@ -28,10 +29,11 @@ slow = pytest.mark.slow
 def serving(hosts: Hosts, names, *flags: str, build=None) -> HostCommands:
     """A swarm with a task on each node, and one that needs a label of the last node."""
     first = hosts.form(names, *flags, build=build)
-    first.swarmlet("node", "update", "--label-add", "disk=ssd", names[-1])
+    run = first.swarmlet if build is None else partial(sources.run_client, build, first.host)
+    run("node", "update", "--label-add", "disk=ssd", names[-1])
     create = ("service", "create", "-d", "--no-resolve-image", "--restart-delay", "0s", "--name")
-    first.swarmlet(*create, "web", "--mode", "global", "--env", "NODE={{.Node.Hostname}}", *TALKER)
-    first.swarmlet(*create, "db", "--constraint", "node.labels.disk==ssd", *TALKER)
+    run(*create, "web", "--mode", "global", "--env", "NODE={{.Node.Hostname}}", *TALKER)
+    run(*create, "db", "--constraint", "node.labels.disk==ssd", *TALKER)
     until_serving(hosts, names)
     return first
 
@@ -119,7 +121,7 @@ def test_a_swarm_that_was_off_for_400_days_serves_again(hosts, names):
 @slow
 @pytest.mark.parametrize("older", ["", "worker1", "manager1"])
 def test_a_worker_that_was_promoted_while_it_was_off_gets_the_unlock_key(hosts, older, tmp_path):
-    sources.extract("828cfa1c", tmp_path / "released", "swarmlet")
+    sources.extract(sources.LAST_RELEASE, tmp_path / "released", "swarmlet")
     builds = {older: tmp_path / "released"}
     # A swarm of the present feature level would refuse to promote an older node.
     first = hosts.form(["manager1", "worker1"], build=builds[older] if older else None)
@@ -158,7 +160,7 @@ def test_locked_managers_that_were_off_for_400_days_need_only_the_key(hosts):
 @slow
 @pytest.mark.parametrize("names", [MANAGERS, WITH_WORKERS], ids=["managers", "workers"])
 def test_an_expired_swarm_of_the_last_release_recovers_with_the_current_release(hosts, names, tmp_path):
-    sources.extract("c7be2a5a", tmp_path / "released", "swarmlet")
+    sources.extract(sources.LAST_RELEASE, tmp_path / "released", "swarmlet")
     before = members(serving(hosts, names, build=tmp_path / "released"))
 
     restart(hosts, names, 400 * DAY)
@@ -168,7 +170,7 @@ def test_an_expired_swarm_of_the_last_release_recovers_with_the_current_release(
 
 
 @slow
-def test_an_expired_swarm_recovers_even_if_the_last_release_booted_first(hosts, tmp_path):
+def test_an_expired_swarm_recovers_even_if_release_0_6_booted_first(hosts, tmp_path):
     sources.extract("c7be2a5a", released := tmp_path / "released", "swarmlet")
     first = serving(hosts, WITH_WORKERS, build=released)
     hosts.power_off(*WITH_WORKERS)
@@ -186,17 +188,14 @@ def test_an_expired_swarm_recovers_even_if_the_last_release_booted_first(hosts, 
 
 
 @slow
-def test_a_worker_of_the_last_release_renews_once_under_a_new_leader(hosts, tmp_path):
+def test_a_refused_worker_of_release_0_6_still_renews_once(hosts, tmp_path):
     sources.extract("c7be2a5a", released := tmp_path / "released", "swarmlet")
-    hosts.form(["manager1"])
-    restart(hosts, ["manager1"], 400 * DAY)
-    hosts.set_clock(400 * DAY, "worker1")
-    hosts.boot("worker1", build=released)
-    hosts.join("worker1", "manager1")
+    hosts.form(["manager1", "worker1"], build=released)
+    restart(hosts, ["manager1"], RIGHT)
 
-    hosts.set_clock(420 * DAY, "manager1", "worker1")
+    hosts.set_clock(80 * DAY, "manager1", "worker1")
 
-    until_renewed(hosts, ["worker1"], 420 * DAY)
+    until_renewed(hosts, ["worker1"], 80 * DAY)
     identity = Identity.load(hosts.nodes["worker1"].state_dir / "certificates")
     assert identity.not_before == identity.signed_at - HOUR, "that release counts its age from this"
 

@@ -1,6 +1,7 @@
 """Bad releases with real daemons: the cause is printed, and updates that 0.7 has begun continue."""
 
 import json
+from functools import partial
 
 from tests.released import sources
 
@@ -47,11 +48,12 @@ def test_create_update_and_rollback_print_the_programs_last_lines(daemons):
         )
 
 
-def test_updates_that_the_last_release_left_unfinished_continue(daemons, tmp_path, monkeypatch):
+def test_updates_that_release_0_7_left_unfinished_continue(daemons, tmp_path, monkeypatch):
     monkeypatch.chdir(daemons.directory)
     sources.extract("828cfa1c", tmp_path / "released", "swarmlet")
     node = daemons.ready("manager1", build=tmp_path / "released")
     node.swarmlet("swarm", "init")
+    old_client = partial(sources.run_client, tmp_path / "released", node.host)
     updates = {
         "updating": ("--env-add", "V=2", "--update-delay", "1h", "--update-failure-action", "rollback"),
         "paused": ("--env-add", "V=bad", "--update-delay", "1h"),
@@ -60,8 +62,8 @@ def test_updates_that_the_last_release_left_unfinished_continue(daemons, tmp_pat
     }
     for name, flags in updates.items():
         settings = ("--name", name, "--replicas", "2", "--rollback-monitor", "1h", "-e", "V=1")
-        node.swarmlet(*CREATE, *settings, "none", "sh", "-c", PROGRAM)
-        node.swarmlet("service", "update", "-d", *flags, name)
+        old_client(*CREATE, *settings, "none", "sh", "-c", PROGRAM)
+        old_client("service", "update", "-d", *flags, name)
     for name in updates:
         until_state(node, name, name)
 

@@ -1,12 +1,8 @@
-"""Deployments between this version and 0.6, which keeps neither command records nor dependencies."""
-
-import os
-import subprocess
-import sys
+"""Deployments between this version and the last release."""
 
 import pytest
 
-from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL
 from tests.released import sources
 
 STACK = "services: {web: {image: none, command: sleep 3600, environment: {V: '%s'}, stop_signal: SIGKILL}}"
@@ -28,15 +24,13 @@ services:
 
 @pytest.fixture
 def released(tmp_path):
-    sources.extract("c7be2a5a", tmp_path / "released", "swarmlet")
+    sources.extract(sources.LAST_RELEASE, tmp_path / "released", "swarmlet")
     return tmp_path / "released"
 
 
 def deploy_file(node, text, source=sources.ROOT):
     """Deploys with the client in `source`."""
-    words = [sys.executable, "-m", "swarmlet", "-H", node.host, "stack", "deploy", "-d", "-c", "-", "shop"]
-    environment = {**os.environ, "PYTHONPATH": str(source)}
-    subprocess.run(words, input=text, text=True, env=environment, cwd=source, check=True)
+    sources.run_client(source, node.host, "stack", "deploy", "-d", "-c", "-", "shop", stdin=text)
 
 
 def deploy(node, release, source=sources.ROOT):
@@ -45,7 +39,7 @@ def deploy(node, release, source=sources.ROOT):
     return node.swarmlet("service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Env}}", "shop_web")
 
 
-@pytest.mark.parametrize(("is_leader_old", "level"), [(True, 7), (False, FEATURE_LEVEL)])
+@pytest.mark.parametrize(("is_leader_old", "level"), [(True, OLDEST_PEER_LEVEL), (False, FEATURE_LEVEL)])
 def test_old_and_new_clients_can_deploy_alternately(daemons, released, monkeypatch, is_leader_old, level):
     # Python looks into the current folder first.
     monkeypatch.chdir(daemons.directory)
@@ -72,7 +66,6 @@ def test_a_stack_of_the_last_release_boots_in_order_under_a_new_leader(daemons, 
     ready.touch()
     deploy_file(manager, stack, released)
     manager.until(lambda: starts.exists() and len(starts.read_text().splitlines()) == 2, "both tasks")
-    deploy_file(manager, stack)
 
     daemons.lose_power()
     ready.unlink()

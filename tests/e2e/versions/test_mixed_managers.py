@@ -13,14 +13,25 @@ CREATE = ("service", "create", "-d", "--no-resolve-image", "--replicas", "0")
 def test_old_followers_store_what_a_new_leader_accepts_and_can_become_leader(daemons, tmp_path, monkeypatch):
     # Python looks into the current folder first.
     monkeypatch.chdir(daemons.directory)
-    sources.extract("6be63cee", released := tmp_path / "released", "swarmlet")
+    sources.extract(sources.LAST_RELEASE, released := tmp_path / "released", "swarmlet")
     new = daemons.ready("manager1")
     old = [daemons.ready(name, build=released) for name in ("manager2", "manager3")]
-    new.swarmlet("swarm", "init")
-    invitation = new.swarmlet("swarm", "join-token", "manager").split()
-    for node in old:
+    # An old one creates the swarm, because it cannot join one that has a higher feature level.
+    old[0].swarmlet("swarm", "init")
+    invitation = old[0].swarmlet("swarm", "join-token", "manager").split()
+    for node in (new, old[1]):
         node.swarmlet("swarm", "join", *invitation[invitation.index("--token") :][:3])
     new.until(lambda: new.swarmlet("node", "ls").count("Reachable") == 2, "three managers")
+
+    def leader():
+        return next(
+            (row["Hostname"] for row in new.rows("node", "ls") if row["ManagerStatus"] == "Leader"), ""
+        )
+
+    while (name := new.until(leader, "a leader")) != "manager1":
+        daemons.stop(name)
+        new.until(lambda name=name: leader() not in ("", name), "another leader")
+        daemons.ready(name, build=released)
 
     def create(node, name, port):
         try:

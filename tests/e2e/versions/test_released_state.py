@@ -9,10 +9,12 @@ from urllib.parse import urljoin
 import pytest
 import requests
 
-from tests.released import RELEASES
+from swarmlet.api.features import FEATURE_LEVEL
+from tests.released import DIRECTORY, RELEASES, sources
 from tests.released.sources import LAST_RELEASE
 
 FIRST_AND_LATEST = ("0461f2e", LAST_RELEASE)
+THREE = DIRECTORY / "three-managers"
 
 every_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 two_releases_by_default = pytest.mark.parametrize(
@@ -56,8 +58,39 @@ def test_the_backup_of_a_released_version_is_restored(daemons, release):
     assert_is_whole(node, release)
 
 
-def unpack(archive: Path, daemons):
-    state = daemons.nodes["manager1"].state_dir
+def test_the_backup_of_three_managers_is_restored_on_one(daemons):
+    node = daemons.ready("manager1")
+
+    node.swarmlet(
+        "system", "restore", "--passphrase-file", str(THREE / "passphrase"), str(THREE / "swarm.backup")
+    )
+
+    assert_is_whole(node, THREE)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_directories_of_three_managers_open_after_the_last_release(daemons, tmp_path, monkeypatch):
+    # Python looks into the current folder first.
+    monkeypatch.chdir(daemons.directory)
+    sources.extract(LAST_RELEASE, last := tmp_path / "last", "swarmlet")
+    flags = {}
+    for name in daemons.nodes:
+        unpack(THREE / f"{name}.tar.gz", daemons, name)
+        address = json.loads((daemons.nodes[name].state_dir / "node.json").read_text())["advertise_addr"]
+        flags[name] = ["--listen-addr", address, "--advertise-addr", address]
+    assert daemons.start("manager1", flags=flags["manager1"]).wait(60) == 1
+    node, *_ = [daemons.ready(name, flags=flags[name], build=last) for name in flags]
+    node.until(lambda: node.swarmlet("node", "ls").count("0.11.0") == 3, "three upgraded managers")
+    daemons.lose_power()
+
+    node, *_ = [daemons.ready(name, flags=flags[name]) for name in flags]
+
+    assert_is_whole(node, THREE)
+
+
+def unpack(archive: Path, daemons, name="manager1"):
+    state = daemons.nodes[name].state_dir
     state.mkdir(mode=0o700, parents=True)
     command = ["tar", "--no-same-owner", "--strip-components=1", "-xzf", archive, "-C", state]
     subprocess.run(command, check=True)
@@ -81,6 +114,7 @@ def assert_is_whole(node, release):
     task, *_ = node.until(running_here, "a task on this node")
     assert node.swarmlet("service", "exec", task, "sh", "-c", 'cat "$SWARMLET_SECRETS_DIR/db-password"')
     node.swarmlet("service", "update", "--detach", "--label-add", "opened=yes", "web")
+    node.until(lambda: f"Feature Level: {FEATURE_LEVEL}" in node.swarmlet("system", "info"), "the level")
     if (token := release / "dashboard-token").exists():
         link = node.swarmlet("dashboard").split()[0]
         login = requests.post(

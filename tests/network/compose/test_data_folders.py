@@ -127,11 +127,11 @@ def test_an_upgraded_project_keeps_its_tasks_and_advice_shares_its_subfolders(ol
     before = tasks()
     assert shop.inside("web", READ).split() == ["/logs/access.log", "/www/index"]
 
+    upgrade(old_lab)
     said = shop.up()
     assert "./logs: volume shop_dir-logs was started with the image's files" in said
     assert "./data/exports is NOT shared with app" in said and "uploads is NOT shared with web" in said
     assert tasks() == before
-    upgrade(old_lab)
     said = shop.up()
     assert "image's files" not in said and tasks() == before
 

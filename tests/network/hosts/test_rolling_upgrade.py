@@ -1,4 +1,4 @@
-"""Three hosts go from the last release's build to this one, node by node and under load."""
+"""Hosts go from the last release's build to this one, node by node and under load."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,6 @@ from swarmlet.lab import cluster, processes
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.lab.loadgen import LoadGenerator
-from swarmlet.network.proxy.backends import RELAY_PORTS
 from tests import debians
 from tests.clusters.board import Board
 from tests.clusters.temporary_lab import fresh_lab
@@ -76,22 +75,6 @@ class UpgradeLab:
             if f"PYTHONPATH={self.previous}".encode() in Path(f"/proc/{pid}/environ").read_bytes()
         }
 
-    async def open_relays(self) -> list[str]:
-        """The nodes that accept a connection from outside at the first few ports of relays."""
-
-        async def accepts(address: str, port: int) -> bool:
-            with suppress(ConnectionRefusedError):
-                (await asyncio.open_connection(address, port))[1].close()
-                return True
-            return False
-
-        return [
-            node.name
-            for node in self.lab.layout.nodes
-            for port in RELAY_PORTS[:5]
-            if await accepts(node.address, port)
-        ]
-
     async def drain(self, name: str) -> set[str]:
         """Returns the ids of the tasks that had to go."""
         there = {task_id for task_id, row in (await self.tasks()).items() if row["Node"] == name}
@@ -124,7 +107,7 @@ class UpgradeLab:
 
 
 @pytest.fixture
-async def site(previous: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+async def site(request: pytest.FixtureRequest, previous: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     try:
         debians.root()
         image = previous / "image.tar"
@@ -137,9 +120,30 @@ async def site(previous: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
             patch.setattr(
                 cluster, "program", lambda root=None: ["env", f"PYTHONPATH={previous}", *today(root)]
             )
-            lab = await stack.enter_async_context(fresh_lab(runtime="docker", hosts=True))
+            lab = await stack.enter_async_context(
+                fresh_lab(workers=getattr(request, "param", 0), runtime="docker", hosts=True)
+            )
         await asyncio.to_thread(lab.load_image, image, IMAGE)
         yield UpgradeLab(lab, previous)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [1], indirect=True)
+async def test_three_managers_and_a_worker_are_upgraded_without_a_drain(site: UpgradeLab) -> None:
+    create = partial(site.commands.create, "web", "--publish", "8080:80", IMAGE, *SERVER, replicas=4)
+    await asyncio.to_thread(create)
+    before, nodes, leader = set(await site.tasks()), site.lab.layout.nodes, await site.lab.leader()
+    assert len(site.of_previous_build()) == 4
+
+    async with LoadGenerator(
+        [f"http://{node.address}:8080/passwd" for node in nodes], rate=REQUESTS_PER_SECOND
+    ) as load:
+        for node in sorted(nodes, key=lambda node: (node.role == "manager", node.name == leader)):
+            await site.upgrade(node.name)
+
+    assert site.of_previous_build() == set()
+    assert load.outcome.examples == [] and load.outcome.ok > REQUESTS_PER_SECOND
+    assert set(await site.tasks()) == before and site.commands.replicas("web") == "4/4"
 
 
 async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_no_task(
@@ -151,7 +155,6 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
     await site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "15s")
     before = set(await site.tasks())
     assert len(site.of_previous_build()) == 3
-    assert PREVIOUS != "6be63cee" or len(await site.open_relays()) == 3
     leader = await site.lab.leader()
     drained, *others = sorted((node.name for node in site.lab.layout.nodes), key=lambda name: name == leader)
 
@@ -180,9 +183,6 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
     # Each manager answers from its own state.
     reported = {site.commands.swarmlet("service", "inspect", "web", node=name) for name in (drained, *others)}
     assert len(reported) == 1
-    await asyncio.to_thread(
-        site.commands.until, lambda: not asyncio.run(site.open_relays()), "relays are closed"
-    )
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,15 +13,12 @@ import grpc
 import pytest
 
 from swarmlet.https.agent.config import default_certificate
-from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests import debians, host_files
 from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, python_mounts
-from tests.e2e.host_daemons import restart_daemon
 from tests.network import site_server
 from tests.network.https.router_lab import NODES, running_site
 from tests.pebble import needs_pebble, running_pebble
-from tests.released import sources
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -355,41 +351,3 @@ def test_access_rules_still_apply_after_a_daemon_restarts_without_a_leader(site)
     assert at(site, "worker1", "office.test").status == 403
     site.commands.lab("start", "manager1")
     site.until(lambda: site.commands.replicas(ROUTER_NAME) == "2/2", "both routers run")
-
-
-def test_a_node_of_the_previous_release_lets_no_request_bypass_access_rules(site, directory):
-    source, installed = directory / "source", directory / "installed"
-    sources.extract("927326a", source)
-    pip = [sys.executable, "-m", "pip", "install", "--no-index", "--no-deps", "--no-build-isolation"]
-    subprocess.run([*pip, "--target", installed, source], capture_output=True, check=True)
-    plan = Plan.load(site.commands.directory / "worker1")
-    next(each for each in plan.services if each.name == "daemon").command[:0] = [
-        "env",
-        f"PYTHONPATH={installed}",
-    ]
-    plan.save(site.commands.directory / "worker1")
-    restart_daemon(site.commands, "worker1")
-    site.create("wiki", "--constraint=node.role==worker", "--route=wiki.test:8000", "--route=open.test:8000")
-    site.create(
-        "private", "--constraint=node.role==worker", "--route=open.test/private:8000,basic-auth=users"
-    )
-
-    # A task that lacks a new port stays in the table with its own routes, while its successor finds no node.
-    guard = ("--route-add=wiki.test:8000,basic-auth=users", "--route-add=new.test:8001")
-    site.update("wiki", "--detach", "--update-order=start-first", "--reserve-cpu=1000", *guard)
-
-    site.until_served("https://wiki.test/", 503)
-    guarded = [
-        "wiki.test",
-        "open.test/private",
-        "shop.test/admin",
-        "shop.test/ADMIN",
-        "office.test",
-        "app.test",
-    ]
-    assert {url: at(site, "worker1", url).status for url in guarded} == dict.fromkeys(guarded, 503)
-    assert site.service_at("https://open.test/") == "wiki"
-    for url in ("wiki.test", "open.test/private"):
-        site.until_served(f"https://{url}", 401, "manager1")
-        assert at(site, "manager1", url, *BOB).status == 200
-    assert "worker1 responds 503 for routes with options" in site.swarmlet("route", "ls", errors=True)

@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -125,11 +126,9 @@ def test_a_project_deployed_by_release_0_4_is_pinned_to_the_node_where_it_runs(o
     lab, folder = old_lab, tmp_path / "shop"
     write(folder, {"compose.yaml": DATABASE})
     prepare_paths(lab)
-    lab.swarmlet("node", "update", "--availability", "pause", "manager1")
-    words = ("compose", "--project-directory", folder, "up", "--pull", "never")
-    said = subprocess.check_output(
-        [sys.executable, "-m", "swarmlet", "-H", lab.host, *words], cwd=tmp_path / "old", text=True
-    )
+    old_client = partial(sources.run_client, tmp_path / "old", lab.host)
+    old_client("node", "update", "--availability", "pause", "manager1")
+    said = old_client("compose", "--project-directory", str(folder), "up", "--pull", "never")
     assert "A task on another node does not see its data" in said
     (task,) = lab.tasks("shop_db")
 

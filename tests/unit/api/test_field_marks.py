@@ -1,12 +1,10 @@
-"""The marks of the proto's fields: which clients know a field, and which feature level it needs."""
+"""The marks of the proto's fields: which clients know a field."""
 
 from pathlib import Path
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.field_marks import require_features
 from swarmlet.engineapi.preserve_fields import keep_unknown
 
 
@@ -36,13 +34,3 @@ def test_the_name_of_an_apparmor_profile_stays_with_its_mode(sent, profile):
     keep_unknown(requested, pb.Privileges(apparmor={"mode": "custom", "profile": "mine"}), (1, 52))
 
     assert requested.apparmor.profile == profile
-
-
-def test_a_field_needs_its_feature_level_unless_it_is_false_or_unchanged():
-    spec = pb.TaskSpec(container_spec={"secrets": [{}, {"env": ["KEY"]}]})
-
-    with pytest.raises(FailedPrecondition, match="a secret as a variable needs feature level 4"):
-        require_features(spec, 3)
-    require_features(spec, 4)
-    require_features(spec, 3, current=spec)
-    require_features(pb.Placement(single_writer=False), 1)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from functools import partial
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import VersionTooOld
-from swarmlet.manager.features import feature_level
+from swarmlet.api.features import FEATURE_LEVEL, VersionTooOld
+from swarmlet.manager.features import feature_level, raise_before_writing
 from swarmlet.store.store import Store, Transaction
-from tests.builders import NOW, a_cluster, a_config, a_node, make_store
+from tests.builders import NOW, LocalProposer, a_cluster, a_config, a_node, a_secret, make_store
 from tests.unit.manager.harness import now_or_never
 
 NAMES = ("one", "two", "three")
@@ -43,6 +44,22 @@ def test_the_feature_level_is_the_highest_that_all_managers_support(
     store = make_store(a_cluster(feature_level=1), a_node("worker"), *managers, feature_level=known)
 
     assert raised(store, known) == wanted
+
+
+@pytest.mark.parametrize(("other_level", "expected"), [(None, FEATURE_LEVEL), (8, 8), (3, 3)])
+async def test_an_old_level_is_raised_in_an_entry_before_any_other_write(other_level, expected) -> None:
+    own = a_manager("one", 3)
+    others = [] if other_level is None else [a_manager("two", other_level)]
+    store = make_store(a_cluster(feature_level=3), own, a_node("worker"), *others)
+    store.attach(proposer := LocalProposer(store))
+    store.raise_level = partial(raise_before_writing, own.id)
+
+    await asyncio.gather(*(store.update(lambda tx, name=name: tx.create(a_secret(name))) for name in "ab"))
+
+    entries = [pb.Transaction.FromString(data) for _, data in proposer.log]
+    kinds = [[change.object.WhichOneof("object") for change in entry.changes] for entry in entries]
+    assert kinds == [["cluster"]] * (expected > 3) + [["secret"]] * 2
+    assert store.view.feature_level == expected
 
 
 def test_the_feature_level_waits_for_nodes_that_are_being_promoted_or_demoted() -> None:

@@ -137,24 +137,6 @@ def test_data_that_dockers_client_stores_first_does_not_change_any_service(swarm
     assert swarm.new_tasks() == []
 
 
-def test_at_a_low_feature_level_a_deployment_warns_and_still_updates_each_service_once(swarm) -> None:
-    def lower(transaction) -> None:
-        with transaction.edit(transaction.view.cluster()) as cluster:
-            cluster.feature_level = 3
-
-    # A manager that knows no higher level keeps the swarm at it.
-    old = pb.Node(id="old", manager_status=pb.ManagerStatus(addr="old:2377"))
-    old.spec.role, old.description.feature_level = pb.NODE_ROLE_MANAGER, 3
-    swarm.add(old)
-    swarm.commit(lower)
-
-    assert "if the leader runs an older version" in swarm.preview(shop(2)).warnings[0]
-    swarm.deploy_in_order(shop(2))
-
-    assert swarm.view.feature_level == 3
-    assert {given for name, given in swarm.new_tasks() if name == "web"} == {"app:2 site2 pw2"}
-
-
 def test_the_rollback_after_a_failed_step_is_recorded_as_automatic(swarm) -> None:
     swarm.deploy_in_order(shop(2, STEP="crash:1", ON_FAILURE="rollback"))
 

@@ -32,7 +32,7 @@
 - name: Plan once for all hosts
   run_once: true
   block:
-    - name: Refuse a downgrade, and put the nodes in order
+    - name: Refuse a downgrade or nodes that are too old, and put the nodes in order
       ansible.builtin.import_tasks: step.yml
       vars:
         swarmlet_step: [plan, "{{ ansible_play_hosts | map('extract', hostvars, 'swarmlet_turn') | list | to_json | b64encode }}"]

@@ -7,8 +7,7 @@ from copy import deepcopy
 from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import ROUTE_OPTIONS_LEVEL, require_feature
+from swarmlet.api.errors import InvalidArgument
 from swarmlet.cli.values import parse_fields
 from swarmlet.client.errors import CliError
 from swarmlet.https.routes.options import canonical_ranges, parse_options
@@ -16,7 +15,7 @@ from swarmlet.https.routes.parsing import canonical_route, parse_route
 from swarmlet.rules.routes.spec import in_order, route_name, route_text
 
 if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+    pass
 
 
 def parse_added(text: str) -> pb.Route:
@@ -93,23 +92,6 @@ def update_proxies(config: pb.RouterConfig, added: Iterable[str], removed: Itera
         existing = ", ".join(config.trusted_proxies) or "none"
         raise CliError(f"the router has no trusted proxy {min(unknown)}; it has {existing}")
     config.trusted_proxies[:] = sorted(before - gone | new)
-
-
-def require_options_level(client: Client, routes: Iterable[pb.Route]) -> None:
-    """Raises CliError if a route has options that the swarm's feature level does not support.
-
-    An older leader would drop the options, and serve the route unprotected.
-    """
-    if any(route.HasField("options") for route in routes):
-        require_level(client.get(pb.Cluster, None), "a route with options")
-
-
-def require_level(cluster: pb.Cluster, what: str) -> None:
-    """Raises CliError if the feature level is too low for route options, which an older leader ignores."""
-    try:
-        require_feature(what, ROUTE_OPTIONS_LEVEL, cluster.feature_level)
-    except FailedPrecondition as error:
-        raise CliError(error.message) from None
 
 
 def _parsed(text: str, *, needs_port: bool) -> pb.Route:

@@ -357,7 +357,7 @@ class _Comparison:
     def _task_files_left(self, task: pb.Task) -> Iterator[pb.Loss]:
         """Yields a loss for each writable project folder that stays on the task's node.
 
-        Below feature level 5, such a folder is a directory of each task, which only its node can pass on.
+        Under releases up to 0.3, such a folder was a directory of each task, which only its node can pass on.
         """
         for target in sorted(writable_copies(task.spec.container_spec)):
             host = self.view.hostname(task.node_id)

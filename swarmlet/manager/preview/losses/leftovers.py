@@ -174,7 +174,7 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
         return stack
     if former_stacks := [use.stack for use in uses if use.service == use.stack + key]:
         return former_stacks[-1]
-    # Releases before feature level 6 have recorded no uses.
+    # Releases up to 0.4 have recorded no uses.
     if not claim.uses and suffix and claim.spec.name.endswith(suffix) and not is_path(claim.spec.name):
         return claim.spec.name.removesuffix(suffix)
     return ""

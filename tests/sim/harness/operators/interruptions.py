@@ -35,7 +35,7 @@ from tests.sim.harness.world.volumes import VolumeEngine
 
 KILLED = 137
 _CHANGES = {operation.rpc for operation in OPERATIONS if operation.is_change} - {"ExportVolume"}
-_OLD_VERSION = "0.2.0"
+_OLD_VERSION = "0.11.0"
 
 
 class Trial:

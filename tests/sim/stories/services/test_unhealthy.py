@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
-from unittest import mock
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_ready
-from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from tests.sim.harness.story import story
 from tests.sim.stories.services.stopping import CREATE, UPDATE, succeeds, swarm
 from tests.sim.stories.services.updates import start_as
@@ -129,26 +127,6 @@ async def test_without_a_leader_an_unhealthy_task_keeps_running_until_it_can_be_
 
     operator.world.start(manager)
     assert await operator.world.until(lambda: outcome(operator, task) == (pb.TASK_STATE_FAILED, ERROR), 60)
-
-
-@story(replicas, managers=1, flags="--replicas 3")
-async def test_under_an_older_leader_the_agents_stop_unhealthy_tasks_themselves(operator):
-    (manager,), tasks = operator.world.manager_names, operator.running()
-    start_as(operator, NEVER_HEALTHY)
-    session_info = Dispatcher.session_info
-
-    def older_session_info(*arguments):
-        info = session_info(*arguments)
-        info.ClearField("evicts_unhealthy")
-        return info
-
-    operator.world.crash(manager)
-    set_health(operator, tasks, ERROR)
-    with mock.patch.object(Dispatcher, "session_info", older_session_info):
-        operator.world.start(manager)
-        await asyncio.sleep(20)
-
-    assert {outcome(operator, task) for task in tasks} == {(pb.TASK_STATE_FAILED, ERROR)}
 
 
 @story(replicas)

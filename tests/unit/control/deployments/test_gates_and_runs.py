@@ -20,12 +20,6 @@ def placed(fixture, service, node_id=""):
     return task
 
 
-@pytest.mark.parametrize("fields", [{"canary": {"tasks": 1}}, {"pre_start": MIGRATE}])
-async def test_canary_and_pre_start_are_refused_below_their_feature_level(fields):
-    with pytest.raises(FailedPrecondition, match="needs feature level 3"):
-        await created(fixture_with(level=2), a_spec(**fields))
-
-
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [

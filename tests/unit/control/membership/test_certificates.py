@@ -18,7 +18,7 @@ from swarmlet.api.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmlet.api.features import VersionTooOld
+from swarmlet.api.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL, VersionTooOld
 from swarmlet.ca.identity import new_key_and_csr, subject_of
 from swarmlet.ca.root import role_version_of
 from swarmlet.control.membership.bootstrap import single_manager_transaction
@@ -50,15 +50,28 @@ async def test_the_join_token_determines_the_nodes_role(role: pb.NodeRole.ValueT
     assert (node.description.hostname, node.status.addr) == ("beta", "10.0.0.2")
 
 
+@pytest.mark.parametrize("role", ["manager", "worker"])
+async def test_a_node_before_the_last_release_cannot_join(role) -> None:
+    fixture = await an_office()
+    request = fixture.request(getattr(fixture.cluster.join_tokens, role), feature_level=OLDEST_PEER_LEVEL - 1)
+
+    with pytest.raises(FailedPrecondition, match=r"older than 0\.11"):
+        await fixture.authority.issue(request, "10.0.0.2")
+
+    assert [node.id for node in fixture.store.view.nodes] == ["one"]
+
+
 async def test_a_node_below_the_clusters_feature_level_joins_as_a_worker_only() -> None:
     fixture = await an_office()
     tokens = fixture.cluster.join_tokens
+    fixture.store.view.cluster().feature_level = FEATURE_LEVEL + 1
 
     with pytest.raises(VersionTooOld, match="install a newer one here"):
-        await fixture.authority.issue(fixture.request(tokens.manager, feature_level=0), "10.0.0.2")
+        await fixture.authority.issue(fixture.request(tokens.manager), "10.0.0.2")
     assert [node.id for node in fixture.store.view.nodes] == ["one"]
 
-    await fixture.authority.issue(fixture.request(tokens.worker, feature_level=0), "10.0.0.2")
+    fixture.store.view.cluster().feature_level = FEATURE_LEVEL
+    await fixture.authority.issue(fixture.request(tokens.worker, feature_level=OLDEST_PEER_LEVEL), "10.0.0.2")
 
 
 async def test_a_node_certificate_has_the_clusters_configured_lifetime() -> None:

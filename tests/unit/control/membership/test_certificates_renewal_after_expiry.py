@@ -59,10 +59,10 @@ class Swarm(StoreFixture):
         self.skipped += span
         await self.run(MINUTE)
 
-    async def join(self, token: str = "", feature_level: int = FEATURE_LEVEL) -> Identity:
+    async def join(self, token: str = "") -> Identity:
         key, csr = new_key_and_csr()
         request = pb.IssueCertificateRequest(
-            token=token or self.tokens.worker, csr_pem=csr, feature_level=feature_level
+            token=token or self.tokens.worker, csr_pem=csr, feature_level=FEATURE_LEVEL
         )
         identity = self._identity(await self.authority.issue(request, "10.0.0.2"), key)
         await self.report(identity)
@@ -75,10 +75,12 @@ class Swarm(StoreFixture):
             lambda node: node.description.certificate_expires_at.FromDatetime(identity.not_after),
         )
 
-    async def renew(self, identity: Identity, token: str = "") -> Identity:
+    async def renew(
+        self, identity: Identity, token: str = "", feature_level: int = FEATURE_LEVEL
+    ) -> Identity:
         key, csr = new_key_and_csr()
         proof = renewal_proof.prove(identity, csr, token)
-        request = pb.IssueCertificateRequest(csr_pem=csr, renewal=proof, feature_level=FEATURE_LEVEL)
+        request = pb.IssueCertificateRequest(csr_pem=csr, renewal=proof, feature_level=feature_level)
         return self._identity(await self.authority.issue(request, "10.0.0.2"), key)
 
     async def assert_refused(self, identity: Identity, reason: str, token: str = "") -> None:
@@ -355,7 +357,8 @@ async def test_validity_starts_when_the_roots_does_except_for_nodes_of_older_rel
 ) -> None:
     swarm.skipped += 400 * DAY
 
-    new, old = await swarm.join(), await swarm.join(feature_level=7)
+    new = await swarm.join()
+    old = await swarm.renew(new, feature_level=7)
 
     assert new.not_before == new.issuer_not_before < NOW
     assert old.not_before == old.signed_at - HOUR

@@ -123,11 +123,6 @@ async def test_a_second_service_on_a_databases_volume_gets_a_warning_without_any
     assert "and other would both write to volume data" in warning
 
 
-async def test_single_writer_is_refused_below_its_feature_level():
-    with pytest.raises(FailedPrecondition, match="needs feature level 4"):
-        await created(fixture_with(level=3), a_spec(single_writer=True))
-
-
 async def test_sharing_a_local_volume_across_nodes_gets_a_warning_also_in_a_dry_run(fixture):
     web, worker = (a_spec(name=name, pin_volumes=None, read_only=name == "web") for name in ("web", "worker"))
     announced = await previewed(fixture, worker, web)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
 from swarmlet.admission import CHECKS
 from swarmlet.api import pb
-from swarmlet.api.errors import Unavailable
+from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.control.membership.bootstrap import initial_spec, new_node
 from swarmlet.manager.dispatcher.liveness import Liveness
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
@@ -369,6 +370,21 @@ def test_a_down_node_whose_certificate_has_expired_is_shown_as_refused() -> None
         return [store.view.nodes.get(node.id).status.message[:27] for node in nodes]
 
     assert run_virtually(messages) == ["its certificate has expired", "", "", ""]
+
+
+@pytest.mark.parametrize("state", [pb.NODE_STATE_READY, pb.NODE_STATE_DOWN])
+async def test_a_node_that_is_too_old_is_refused_and_keeps_its_state(state) -> None:
+    node = a_node("old", state=state)
+    store = make_store(node)
+    hello = pb.Hello(description=pb.NodeDescription(swarmlet_version="0.10.0"))
+
+    async with leading(store) as dispatcher:
+        await dispatcher._leads.wait()
+        with pytest.raises(FailedPrecondition, match="swarmlet node upgrade old"):
+            await dispatcher.open(node.id, "127.0.0.1", pb.AgentMessage(hello=hello), Mock())
+
+    stored = store.view.nodes.get(node.id)
+    assert (stored.status, stored.description.swarmlet_version) == (node.status, "0.10.0")
 
 
 async def test_a_nodes_reconnection_time_is_stored_once() -> None:

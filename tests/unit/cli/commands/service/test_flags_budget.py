@@ -50,18 +50,6 @@ def test_an_unsatisfiable_disruption_budget_is_refused(cluster, flags, error):
     assert result.exit_code != 0 and error in result.stderr and not list(cluster.view.services)
 
 
-def test_a_budget_is_refused_while_an_older_manager_could_lead(cluster):
-    def lower(transaction):
-        with transaction.edit(transaction.view.cluster()) as changed:
-            changed.feature_level = 6
-
-    cluster.change(lower)
-
-    result = cluster.run(*CREATE, "--max-unavailable", "0", "image")
-
-    assert "--max-unavailable needs feature level 7, and the swarm has 6" in result.stderr
-
-
 @pytest.mark.parametrize(
     "words",
     [

@@ -39,7 +39,6 @@ OWN = "networks: {n: }\n"
             "stdin:4: config c: invalid name, only 64",
         ),
         ("  web: {image: a, dns: [nowhere]}\n", "nowhere"),
-        ("  web: {image: a, x-swarmlet: {pin_volumes: true}}\n", "pinning volumes needs feature level"),
         ("  web: {image: a, networks: [o]}\n", 'network "o" is declared as external, but could not be found'),
         (
             "  web: {image: a, ports: ['8080:80']}\n",
