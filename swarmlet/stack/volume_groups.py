@@ -28,7 +28,6 @@ def plan_claims(
     volumes: Collection[pb.Volume],
     nodes: VolumeNodes,
     *,
-    pins_paths: bool = True,
     deployed: Collection[pb.ServiceSpec] = (),
 ) -> dict[str, pb.Node]:
     """Returns the node for each new volume or path that must be claimed before the services are created.
@@ -39,7 +38,7 @@ def plan_claims(
     copies = Counter(volume.name for volume in volumes)
     paths = {
         path
-        for spec in (specs if pins_paths else ())
+        for spec in specs
         for path in written_paths(pb.Task(spec=spec.task_template))
         if path in _pinned_names(spec, {path})
         and copies[path] <= 1

@@ -77,7 +77,7 @@ class Translation:
         """Returns the notices of these services, without duplicates."""
         return list(dict.fromkeys(notice for key in keys for notice in self.notices.get(key, ())))
 
-    def check_volumes(self, keys: Collection[str], *, allows_loss: bool = False) -> None:
+    def check_volumes(self, keys: Collection[str]) -> None:
         """Raises FailedPrecondition if one of these services lacks an external volume."""
         if missing := sorted({name for key in keys for name in self.missing_volumes.get(key, ())}):
             raise FailedPrecondition(

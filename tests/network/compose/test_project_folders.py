@@ -376,7 +376,6 @@ def test_a_non_interactive_up_keeps_tasks_and_data_of_projects_without_ownership
         return [task["ID"] for each in both for task in old_lab.tasks(f"{each.folder.name}_web")]
 
     before = tasks()
-    assert "does not say who owns" in both[0].up()
     upgrade(old_lab)
     assert "NOT sent, since the deployed files are newer: users" in both[0].up(folder=stale)
     for each in both:
@@ -396,7 +395,6 @@ def test_an_upgraded_project_keeps_its_saved_file_and_its_untracked_uploads(old_
     up_with_old_client(notes)
     shutil.rmtree(notes.folder / "site/uploads")
     git(notes.folder, "rm", "site/c")
-    assert "To keep it, upgrade all managers" in notes.up()
     notes.inside("web", "echo 7 >/config")
 
     upgrade(old_lab)
@@ -413,7 +411,6 @@ def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_l
     shop = Project(lab, tmp_path / "shop", SHOP)
     assert "What a task writes there is lost" in up_with_old_client(shop)
     shop.upload()
-    assert "To keep it, upgrade all managers" in shop.up()
     assert shop.get("/uploads/upload0") == "upload0"
 
     upgrade(lab)

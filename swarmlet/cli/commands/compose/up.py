@@ -94,7 +94,7 @@ def deploy_project(
     _refuse_emptied(lost)
     attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])
     warn_of_unowned(application, translation.proposal)
-    translation.check_volumes(stack.services, allows_loss=up_flags["allow_data_loss"])
+    translation.check_volumes(stack.services)
     folder_checks = FolderChecks(client, translation, stack.services)
     folder_checks.refuse()
     stack = with_builds(stack, application, stack.services)
@@ -128,7 +128,6 @@ def deploy_project(
         VolumeNodes(
             with_paths(client, nodes, stack.services.values()), lambda: client.find(pb.Task), networks
         ),
-        pins_paths=deployed.pins_paths,
         deployed=[service.spec for service in services],
     )
     forced = (keys or selected) if up_flags["force_recreate"] else ()
@@ -198,9 +197,8 @@ def read_swarm(client: Client, name: str) -> Swarm:
     services = client.find(pb.Service, stack_filter(name))
     volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
     configs, nodes = client.find(pb.Config, stack_filter(name)), client.find(pb.Node)
-    level = client.get(pb.Cluster, None).feature_level
     deployed = find_deployed(
-        services, configs, volumes, nodes, level, lambda config: client.get(pb.Config, config).spec.data
+        services, configs, volumes, nodes, lambda config: client.get(pb.Config, config).spec.data
     )
     return Swarm(services, volumes, nodes, deployed)
 

@@ -33,7 +33,6 @@ class Deployed:
     """The claimed volumes without a name, by service and target."""
     obstacle: str = ""
     """Why writable folders and files cannot be volumes with the project's files; empty if they can."""
-    pins_paths: bool = True
     archives: Mapping[str, Callable[[], list[bytes]]] = field(default_factory=dict)
     """By source: a function that reads the archives that services use."""
     configs: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
@@ -58,7 +57,6 @@ def find_deployed(
     configs: Sequence[pb.Config],
     volumes: Sequence[pb.Volume],
     nodes: Sequence[pb.Node],
-    _feature_level: int,
     read_config: Callable[[str], bytes],
 ) -> Deployed:
     """Collects the deployed state of a project's mounts: their volumes, archives and times.
@@ -119,7 +117,7 @@ def untracked_sources(
     The swarm may have the only copy of those, as the server has under Docker Compose. And the configs tell
     the next `up` how old the files are, which may come from a checkout with older ones.
     """
-    archives = find_deployed(services, configs, (), (), 0, read_config).archives
+    archives = find_deployed(services, configs, (), (), read_config).archives
     containers = (service.spec.task_template.container_spec for service in services)
     used = {reference.config_name for container in containers for reference in container.configs}
     parts_by_source = {}

@@ -25,7 +25,7 @@ def deployed_by(translation):
         reference.config_id = reference.config_name
     listed = [pb.Config(id=c.name, spec=pb.ConfigSpec(name=c.name, labels=c.labels)) for c in stack.configs]
     data = {config.name: config.data for config in stack.configs}
-    return find_deployed(services, listed, [], [node], 0, data.get)
+    return find_deployed(services, listed, [], [node], data.get)
 
 
 def volumes_of(translation, key="web"):

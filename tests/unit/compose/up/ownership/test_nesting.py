@@ -48,7 +48,7 @@ def swarm(*translations, stopped=(), is_down=False, is_root=True, elsewhere=()):
     configs = {config.name: config for each in translations for config in each.stack.configs}
     listed = [pb.Config(id=name, spec=spec) for name, spec in configs.items()]
     services = [] if is_down else [pb.Service(spec=spec) for spec in specs.values()]
-    return find_deployed(services, listed, list(volumes.values()), [node], 0, lambda name: configs[name].data)
+    return find_deployed(services, listed, list(volumes.values()), [node], lambda name: configs[name].data)
 
 
 def apart(folder, volumes, **given):
