@@ -375,7 +375,7 @@ class _Comparison:
         )
         keep = "mount a named volume there, and copy the data into it"
         if data.key is not None:
-            keep = f"it would hide the new image's files: {keep}"
+            keep = f"each image gets its own, so {keep}"
         elif not (is_global(self.spec.mode) or self.placement.pin_volumes):
             keep = f"{how_to_pin(self.name)} keeps that data"
         return self._loss(pb.LOSS_KIND_EMPTY_VOLUME, text, f"{keep}; {NO_DATA}")
