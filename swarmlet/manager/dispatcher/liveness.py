@@ -62,7 +62,7 @@ _LATE_SECONDS = 0.005
 """A timer that is later than this shows that the event loop is busy."""
 SOURCE_ADDRESSES_MAX = 4
 REFUSED_GRACE_SECONDS = 60.0
-"""How long a node that is too old may be silent. It has no session, and so cannot announce its upgrade."""
+"""How long a refused node may be silent. Without a session, it cannot announce its upgrade."""
 
 log = structlog.get_logger(__name__)
 
@@ -280,7 +280,7 @@ class Liveness:
             return math.inf
         if node is None:
             return contact.at + contact.grace_seconds
-        refused_seconds = REFUSED_GRACE_SECONDS if runs_too_old(node) else 0
+        refused_seconds = REFUSED_GRACE_SECONDS if node_id in self._heard and runs_too_old(node) else 0
         return contact.at + max(contact.grace_seconds, restart_grace_seconds(node), refused_seconds)
 
     def _late_at(self, at: float) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.releases import runs_too_old
 from swarmlet.api.taskstate import has_run, is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import takes_over_data
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
@@ -26,6 +27,17 @@ def predecessor_of(view: Tables, task: pb.Task) -> pb.Task | None:
         return old if old is not None and is_occupying(old) else None
     others = (other for other in view.tasks.find("slot", slot_key(task)) if other.id != task.id)
     return next((other for other in others if is_occupying(other) and is_desired_up(other)), None)
+
+
+def why_not_replaceable(view: Tables, task: pb.Task) -> str:
+    """Says that the task's slot runs on a node that is too old to be told to stop it; else empty."""
+    for other in () if task.one_off else view.tasks.find("slot", slot_key(task)):
+        node = view.nodes.get(other.node_id) if is_occupying(other) and not other.one_off else None
+        if node is not None and runs_too_old(node) and node.status.state != pb.NODE_STATE_DOWN:
+            name = view.hostname(node.id)
+            advice = f'run "swarmlet node upgrade {name}"'
+            return f"waits for {name}, which is too old to stop the task before it: {advice}"
+    return ""
 
 
 def seeks_another_node(task: pb.Task) -> bool:

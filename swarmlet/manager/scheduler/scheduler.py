@@ -30,6 +30,7 @@ from swarmlet.manager.scheduler.predecessors import (
     predecessor_of,
     previous_node,
     seeks_another_node,
+    why_not_replaceable,
 )
 from swarmlet.manager.scheduler.spread import Ranking
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
@@ -251,8 +252,8 @@ def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
 
 
 def _wait_for_absent(context: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
-    """Returns whether the task waits for a predecessor on a lost node. Yields the edit that says so."""
-    if reason := why_held(context.view, task):
+    """Returns whether the task waits for a predecessor that is out of reach. Yields the edit that says so."""
+    if reason := why_held(context.view, task) or why_not_replaceable(context.view, task):
         yield from _set_pending_reason(context, task, (reason, NODE_DOWN))
         return True
     for absent in absent_tasks(context.view, task):

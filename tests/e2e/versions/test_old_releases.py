@@ -1,15 +1,21 @@
 """Real daemons of 0.5 are refused beside this version, and the advice leads through the last release."""
 
+import base64
 import os
 from dataclasses import replace
-from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
+from click.testing import CliRunner
 
 from swarmlet import __version__
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.releases import OLDEST_PEER_COMMIT
+from swarmlet.cli.commands import install
+from swarmlet.client.errors import CliError
+from swarmlet.provision import playbook
 from tests.e2e.labs import Daemons
 from tests.released import sources
 
@@ -70,7 +76,25 @@ def versions(manager):
 
 def programs():
     """Returns the process ids of the service's tasks."""
-    return {process.pid for process in psutil.process_iter(["cmdline"]) if (process.info["cmdline"] or [])[1:] == [SLEEP_SECONDS]}
+    return {
+        process.pid
+        for process in psutil.process_iter(["cmdline"])
+        if (process.info["cmdline"] or [])[1:] == [SLEEP_SECONDS]
+    }
+
+
+def plan_of_the_playbook(manager):
+    """Returns the error of the first step of Ansible's upgrade.yml."""
+    with mock.patch.object(playbook, "default_host", lambda: manager.host):
+        result = CliRunner().invoke(
+            playbook.steps, ["--timeout", "0", "plan", base64.b64encode(b"[]").decode()]
+        )
+    return str(result.exception)
+
+
+def check_install(daemons, name):
+    """Runs the check of `system install`, which itself knows only the host's own daemon."""
+    install._refuse_old_peers(daemons.nodes[name])
 
 
 def files_of(daemons, name):
@@ -94,6 +118,10 @@ def test_old_managers_are_refused_and_reach_this_version_through_the_last(daemon
     ):
         refusal = first.swarmlet(*command, fails=True)
         assert "manager3 runs Swarmlet 0.5" in refusal and WAY_FORWARD in refusal, command
+    assert WAY_FORWARD in plan_of_the_playbook(first)
+    with pytest.raises(FailedPrecondition, match="with other managers"):
+        check_install(daemons, "manager1")
+    check_install(daemons, "worker1")
     assert WAY_FORWARD in join(daemons.ready("worker2"), first, "worker", fails=True)
     first.swarmlet("system", "backup", "--insecure", str(tmp_path / "swarm.backup"))
     daemons.stop("manager3")
@@ -128,7 +156,9 @@ def test_a_refused_worker_keeps_its_tasks_until_it_is_upgraded(daemons, old):
     running, tasks = programs(), {task["ID"] for task in manager.tasks("web")}
     assert len(running) == 2
 
-    # An only manager can skip releases.
+    with pytest.raises(CliError, match=r"^worker1 runs Swarmlet 0\.5"):
+        check_install(daemons, "manager1")
+    # Without that check, an only manager can skip releases.
     upgrade(daemons, ["manager1"], None)
 
     assert "older than 0.11" in join(daemons.ready("worker2", build=old), manager, "worker", fails=True)

@@ -24,10 +24,9 @@ from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, MessageSink, Session, begun
 from swarmlet.manager.dispatcher.transport_switch import LARGE_NODES_MIN
 from swarmlet.raft.node import RaftNode
-from swarmlet.transport.bootstrap import RELAY_PROTOCOL
 from swarmlet.transport.close_reason import reason_of
 from swarmlet.transport.connection import Connection
-from swarmlet.transport.dialer import Dialer, has_negotiated
+from swarmlet.transport.dialer import Dialer
 from swarmlet.transport.framing import Frames, framed
 from swarmlet.util.task_set import cancel
 
@@ -200,20 +199,15 @@ class Relay:
         return self._link
 
     async def _linked(self, leader: pb.RaftMember) -> _Link | None:
-        """Opens a link to the leader; None if it cannot be reached.
-
-        Raises NotLeader if its version is too old for relays.
-        """
+        """Opens a link to the leader; None if it cannot be reached."""
         link = _Link(leader.node_id, self.address)
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
-                transport = await self._dial(leader.node_id, leader.address, lambda: link)
-                if not has_negotiated(transport, RELAY_PROTOCOL):
-                    raise NotLeader(leader.address)
+                await self._dial(leader.node_id, leader.address, lambda: link)
                 await link.accepted
         except BaseException as error:
             link.abort()
-            if isinstance(error, NotLeader) or not isinstance(error, Exception):
+            if not isinstance(error, Exception):
                 raise
             # No error in here may end the manager.
             log.debug("cannot reach the leader", leader=leader.node_id, reason=repr(error))

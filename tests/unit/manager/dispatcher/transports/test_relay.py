@@ -460,21 +460,17 @@ async def test_logs_and_call_responses_go_to_the_leader() -> None:
     assert response.session.node.id == NODE.id
 
 
-@pytest.mark.parametrize("case", ["a small swarm", "a leader of an earlier release"])
-async def test_agents_are_redirected_to_the_leader_in_a_small_swarm_or_with_an_older_leader(
-    case: str,
-) -> None:
+async def test_agents_are_redirected_to_the_leader_in_a_small_swarm() -> None:
     store = make_store(NODE)
-    async with leading(store, managers=()) as dispatcher:
-        is_old = case != "a small swarm"
-        async with (
-            serving(None if is_old else dispatcher) as leader,
-            relaying(store, Leadership(leader), nodes_min=1 if is_old else 2) as address,
-        ):
-            with pytest.raises(NotLeader) as refused:
-                await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+    async with (
+        leading(store, managers=()) as dispatcher,
+        serving(dispatcher) as leader,
+        relaying(store, Leadership(leader), nodes_min=2) as address,
+    ):
+        with pytest.raises(NotLeader) as refused:
+            await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
-    assert refused.value.leader_address == (leader if is_old else LEADER_ADDRESS)
+    assert refused.value.leader_address == LEADER_ADDRESS
 
 
 async def test_an_agent_finds_another_manager_when_its_own_is_lost(tmp_path: Path) -> None:
