@@ -113,6 +113,11 @@ def awaits_ports(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_RUNNING and task.status.not_ready.is_starting
 
 
+def has_served(task: pb.Task) -> bool:
+    """Whether the task is in the state Running, and has been ready."""
+    return task.status.state == pb.TASK_STATE_RUNNING and not task.status.not_ready.is_starting
+
+
 def has_closed_port(task: pb.Task) -> bool:
     """Whether an expected port is closed, or has never accepted. A task that is only busy has none."""
     status = task.status

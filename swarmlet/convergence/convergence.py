@@ -42,6 +42,7 @@ from swarmlet.rules.services.dependencies import awaited_service_of
 from swarmlet.rules.services.revision import Revision, is_unseen
 from swarmlet.rules.services.updates import is_verified
 from swarmlet.rules.tasks.crash_loops import early_exits, is_between_runs
+from swarmlet.rules.tasks.service_kind import is_early_exit
 from swarmlet.rules.tasks.slot_tasks import (
     Key,
     Phase,
@@ -303,16 +304,9 @@ class Convergence:
         return is_stalled and {bool(task.takes_place_of) for task in new if is_awaited(task)} == {True}
 
     def _cause_of(self, status: pb.UpdateStatus) -> str:
-        """Returns why the update failed: the managers' message, with the service's name in front once.
-
-        Managers of the first release give only the task's id, so the task's error is shown instead.
-        """
-        if status.message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: ")):
-            return status.message
-        failed = next((self._tasks[word] for word in status.message.split() if word in self._tasks), None)
-        if failed is None:
-            return f"service {self.name}: {status.message}"
-        return f"{self._name_of(failed)}: {reason_of(failed)}"
+        """Returns why the update failed: the managers' message, with the service's name in front once."""
+        has_name = status.message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: "))
+        return status.message if has_name else f"service {self.name}: {status.message}"
 
     def _compute_status(
         self, service: pb.Service, now: float, *, of_all_revisions: bool
@@ -398,7 +392,10 @@ class Convergence:
             return slot
         else:
             self._set_trouble(slot, failed)
-        slot.is_up = slot.is_done or (is_serving and not must_complete and not slot.trouble)
+        # Its update is about to fail, or has not begun yet.
+        is_failed_server = service.last_good.kind == pb.SERVICE_KIND_SERVER and is_early_exit(service, task)
+        is_done = slot.is_done and not (is_failed_server and (is_rolling or not service.update_status.state))
+        slot.is_up = is_done or (is_serving and not must_complete and not slot.trouble)
         if history.crashed_after_seconds and is_running(task):
             required_seconds = history.crashed_after_seconds + max(monitor_seconds, 2 * REQUEUE_SECONDS)
             slot.left_seconds = max(0.0, required_seconds - slot.running_seconds)
@@ -593,6 +590,8 @@ class Convergence:
         if wait.reason:
             # Blame the disruption budget, not the tasks that are prepared and only wait for it.
             slow = [*pairs, (f"service {self.name}", describe_wait(wait))]
+        elif (update_wait := status.service.update_status.wait).is_stall:
+            slow = [(f"service {self.name}", " ".join(update_wait.reasons))]
         reasons = together(slow or pairs) or {"its tasks have not been created": [f"service {self.name}"]}
         can_go_back = self._goal.is_changed and status.service.HasField("previous_spec")
         raise GaveUp(self.name, reasons, self._timeout, is_new=not can_go_back)

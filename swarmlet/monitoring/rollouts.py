@@ -1,29 +1,26 @@
 """Keeps the slots of each service, and shows of each rolling update its tasks and what it waits for.
 
-`rules.tasks.slot_tasks` says how a slot stands, `rules.tasks.waits` what it waits for, and `Revision` whether
-it is old.
+`rules.tasks.slot_tasks` says how a slot stands, `rules.tasks.waits` what a task waits for, and `Revision`
+whether it is old. The leader stores what an update waits for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from copy import deepcopy
 from typing import Final
 from weakref import WeakValueDictionary
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import monitor_ns_of
 from swarmlet.api.taskstate import is_desired, is_occupying, is_ready
 from swarmlet.monitoring.health import failed_tasks, since_of
-from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait
+from swarmlet.monitoring.problems.detection import TaskWait
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.nodes.availability import availability_for
 from swarmlet.rules.nodes.global_nodes import exclusion_reason
 from swarmlet.rules.services.revision import Revision, has_stale_gateway
-from swarmlet.rules.tasks.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
+from swarmlet.rules.tasks.slot_tasks import Key, SlotTasks, is_awaited, slot_of
 from swarmlet.rules.tasks.waits import stopping_tasks, wait_of
-from swarmlet.util.plurals import counted
-from swarmlet.util.quantities import format_duration
 
 OLD, NEW = "old", "new"
 
@@ -186,14 +183,12 @@ class Rollouts:
         ]
         new = [task for slot in slots for task in slot.current if not is_old(task) and is_desired(task)]
         failed = (task for slot in slots if slot.failures for task in failed_tasks(slot) if not is_old(task))
-        progress = (SlotTasks(slot.tasks, is_old).progress() for slot in slots)
-        spec, waits = self._services[service["id"]].spec, self.waits(service["id"])
         return {
             "old": len(old),
             "new": len(new),
             "healthy": sum(map(is_ready, new)),
             "failed": sum(since_of(task) >= started for task in failed),
-            "waits": list(_waits(service, spec, new, waits, progress)),
+            "waits": _waits(service),
         }
 
 
@@ -202,39 +197,15 @@ def is_under_way(service: Row) -> bool:
     return service["iteration"] is None and service["update"]["state"] in _UNFINISHED
 
 
-def _waits(
-    service: Row,
-    spec: pb.ServiceSpec,
-    new: list[pb.Task],
-    waits: list[TaskWait],
-    progress: Iterable[Progress],
-) -> Iterator[str]:
-    """Yields a sentence for each thing that the update waits for."""
+def _waits(service: Row) -> list[str]:
+    """Returns a sentence for each thing that the update waits for. A budget's wait is shown by itself."""
     update = service["update"]
     if update["state"] in _PAUSED:
-        yield "Nothing changes until you deploy again or roll back."
-        return
+        return ["Nothing changes until you deploy again or roll back."]
     if update["state"] == "held" or update["stage"] == "pre_start":
-        yield update["message"]
-        return
-    # The new tasks that a budget holds back are ready, and wait for nothing else.
-    awaited = {
-        task.id for task in new if task.status.state != pb.TASK_STATE_READY or not service["budgetWait"]
-    }
-    starting = [wait.sentence for wait in waits if wait.task_id in awaited]
-    yield from starting[:WAITS_MAX]
-    if len(starting) > WAITS_MAX:
-        yield f"{counted(len(starting) - WAITS_MAX, 'more task')} must start."
-    if starting or service["budgetWait"]:
-        return
-    config = spec.rollback_config if update["state"] == "rollback_started" else spec.update_config
-    has_next = update["stage"] != "canary" and Progress.OUTDATED in progress
-    if has_next and config.delay_ns:
-        yield f"The next task follows after a delay of {format_duration(config.delay_ns)}."
-    elif has_next:
-        yield "The next task is about to be replaced."
-    else:
-        yield f"The new tasks must keep running for {format_duration(monitor_ns_of(config))}."
+        return [update["message"]]
+    budget_reason = (service["budgetWait"] or {}).get("reason")
+    return [reason for reason in update["waits"] if reason != f"{budget_reason}."]
 
 
 def _without_spec(task: pb.Task) -> pb.Task:

@@ -170,6 +170,8 @@ def service_row(service: pb.Service) -> Row:
             "failedBeforeStart": update.failed_before_start,
             "cannotRollBack": cannot_roll_back(update),
             "failedImage": update.failed_image,
+            "waits": list(update.wait.reasons),
+            "overdue": seconds(update.wait.overdue_at),
             "stage": _STAGES.get(service.gate.stage, ""),
         },
         "budgetWait": _budget_wait_row(service.budget_wait) if service.HasField("budget_wait") else None,

@@ -50,6 +50,8 @@ class ClockSteps:
             self._move(task, moved, name)
         self._move(task, moved.status, "timestamp")
         self._move(task, moved, "start_after", set_at=task.created_at)
+        self._move(task, moved.replaces, "began_at", set_at=task.created_at)
+        self._move(task, moved.drain, "turn_at")
         return moved
 
     def service(self, service: pb.Service) -> pb.Service:
@@ -58,6 +60,7 @@ class ClockSteps:
             return service
         moved = deepcopy(service)
         self._move(service, moved.update_status, "started_at")
+        self._move(service, moved.update_status.wait, "since")
         self._move(service, moved.gate, "held_at")
         self._move(service, moved.backup_status, "stopped_until", set_at=service.backup_status.started_at)
         return moved

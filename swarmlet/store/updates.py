@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up
+from swarmlet.api.updatestate import ROLLED_BACK
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.revision import Revision, revision_digest
+from swarmlet.rules.services.spec_changes import Change, classify
 from swarmlet.rules.tasks.service_kind import kind_of
 from swarmlet.store.following import note_replacement, note_rollback
 from swarmlet.store.lineage import dependencies_at
@@ -25,9 +28,11 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
     ):
         # The result must not depend on whether the orchestrator has already seen the last change.
         current = updates.transition(current, updates.Started(), now)
+    if isinstance(event, updates.SpecSubmitted):
+        event = updates.SpecSubmitted(with_unused_restart_counter(view, current, event.spec))
     service = updates.transition(current, event, now)
     if was_verified and not updates.is_verified(service):
-        service.last_good.kind = kind_of(current, view.tasks.find("service", current.id), now)
+        service.last_good.kind = _kind_after(view, current, event, now)
     if service.spec != current.spec:
         if not isinstance(event, updates.TaskFailed):
             note_replacement(service, current.spec)
@@ -35,6 +40,34 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
             note_rollback(service, current.spec)
             _restore_needs(view, service)
     return service
+
+
+def with_unused_restart_counter(view: Tables, current: pb.Service, spec: pb.ServiceSpec) -> pb.ServiceSpec:
+    """Returns the spec, with a counter above that of every task if it asks for a restart.
+
+    Clients add 1 to the spec's counter, which a rollback has lowered. Tasks of the restart that it undoes
+    would then count as restarted.
+    """
+    counter = spec.task_template.force_update
+    if counter <= current.spec.task_template.force_update:
+        return spec
+    tasks = view.tasks.find("service", current.id)
+    restarted = deepcopy(spec)
+    restarted.task_template.force_update = max([counter, *(task.spec.force_update + 1 for task in tasks)])
+    return restarted
+
+
+def _kind_after(
+    view: Tables, current: pb.Service, event: updates.Event, now: datetime
+) -> pb.ServiceKind.ValueType:
+    """Returns the kind by which the revision is judged that the event puts in place of a good one."""
+    tasks = view.tasks.find("service", current.id)
+    if isinstance(event, updates.RollbackRequested) and current.update_status.state not in ROLLED_BACK:
+        # The previous revision was a good one too, and its own tasks may have shown that they end.
+        is_previous = classify(current.previous_spec, event.spec) is not Change.RELEASE
+        if is_previous and kind_of(pb.Service(spec=event.spec), tasks, now) == pb.SERVICE_KIND_WORK:
+            return pb.SERVICE_KIND_WORK
+    return kind_of(current, tasks, now)
 
 
 def is_update_due(view: Tables, service: pb.Service) -> bool:

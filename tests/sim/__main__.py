@@ -12,7 +12,7 @@ with `--kind bad-releases` a series of bad releases with default settings,
 with `--kind operator` one of an operator's commands for a stack or a Compose
 project (only the latter: `--kind project`), with `--kind all` (the default) one of these
 by turns. With `--kind history`, a seed gives a service or a project a past of ordinary acts,
-and the totals say how often each act and each check ran. `--kind data` does the same with
+and the totals say how often each act, check and exemption applied. `--kind data` does the same with
 backups, restores and moves, and `--kind spread` with zones, reservations and failing replicas.
 
 Prints a line per violating seed with the command that replays it, then totals.

@@ -70,6 +70,7 @@ def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], N
     draw_progress = _drawing_one(display) if is_alone else _drawing_many(display)
     shown_waits: dict[str, pb.BudgetWait] = {}
     rolling_back: set[str] = set()
+    stalls: set[str] = set()
 
     def draw(awaited: PendingService) -> None:
         if awaited.name not in rolling_back and (spec := awaited.convergence.rollback_spec) is not None:
@@ -83,6 +84,14 @@ def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], N
             # As a settled line, since a terminal cuts the others off at its width.
             display.settle("waiting", wait.reason if wait.remedy == before.remedy else describe_wait(wait))
             shown_waits[awaited.name] = wait
+        update_wait = awaited.outlook.service.update_status.wait
+        if (
+            update_wait.is_stall
+            and not wait.reason
+            and (stall := " ".join(update_wait.reasons)) not in stalls
+        ):
+            display.settle("waiting", stall)
+            stalls.add(stall)
 
     return draw
 

@@ -21,7 +21,6 @@ from swarmlet.api.taskstate import awaits_ports, is_desired, is_ready, is_runnin
 from swarmlet.manager.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.tasks import is_down, is_over, time_of
-from swarmlet.manager.reconcile import ReconcilePlan, patch
 from swarmlet.rules.nodes.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.services.budget import budget_group
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself, slot_order, waits_for_node
@@ -32,7 +31,7 @@ from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_duration
 
 POLL_INTERVAL = timedelta(seconds=1)
-"""How often a service that waits is planned again. It may wait for a node, or for another service."""
+"""How often a service is planned again while a stop waits, perhaps for a node or another service."""
 _NAMES_MAX = 3
 
 
@@ -56,37 +55,12 @@ class Budget:
         self._service = service
         self._now = now
         self._clock = ClockSteps(view)
-        self._wait: pb.BudgetWait | None = None
-        self._is_asked = False
         self.is_set = service.spec.HasField("disruption_budget")
         self.limit = service.spec.disruption_budget.max_unavailable
 
-    def allows(self, task: pb.Task) -> bool:
-        """Whether the task may be stopped now. The first refusal is kept for `report`."""
-        self._is_asked |= self.is_set and is_running(task)
-        wait = self._why_wait(task)
-        if self._wait is None:
-            self._wait = wait
-        return wait is None
-
-    def allows_preparing(self, task: pb.Task) -> bool:
-        """Whether a successor may be prepared that starts only after the task has stopped.
-
-        False only if the budget forbids stopping the task, and a missing replica needs room on a node. The
-        successor could reserve that room, and the two would then deadlock.
-        """
-        is_room_short = self.is_set and any(
-            missing.needs_room for missing in self.missing_besides([slot_key(task)])
-        )
-        return not is_room_short or self.allows(task)
-
-    def report(self, plan: ReconcilePlan) -> None:
-        """Plans to store why a stop waits for the budget. Call this after all slots were planned."""
-        if self._is_asked:
-            # Requeue even if the stop was allowed: `spend` may still refuse it.
-            plan.requeue_at(self._now + POLL_INTERVAL)
-        if self._service.budget_wait != (self._wait or pb.BudgetWait()):
-            plan.edits.append(patch(self._service, budget_wait=self._wait))
+    def lacks_room_besides(self, task: pb.Task) -> bool:
+        """Whether a replica in another slot than the task's is missing because it finds no node."""
+        return self.is_set and any(missing.needs_room for missing in self.missing_besides([slot_key(task)]))
 
     def missing_besides(self, slots: Collection[SlotKey]) -> list[Missing]:
         """The missing replicas of the service or its group, apart from those of these slots."""
@@ -110,7 +84,7 @@ class Budget:
         """Returns the command that raises the limit."""
         return f"swarmlet service update --detach --max-unavailable {limit} {self._service.spec.name}"
 
-    def _why_wait(self, task: pb.Task) -> pb.BudgetWait | None:
+    def why_wait(self, task: pb.Task) -> pb.BudgetWait | None:
         """Returns why the budget forbids stopping the task now; None if the task may stop."""
         if not self.is_set or not is_running(task) or is_down(self._view.nodes.get(task.node_id)):
             return None
@@ -222,7 +196,7 @@ def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
     is_spent = any(
         tx.get(pb.Service, member.id) is not tx.view.services.get(member.id) for member in budget.members
     )
-    if is_spent or not budget.allows(task):
+    if is_spent or budget.why_wait(task) is not None:
         return False
     for member in budget.members:
         tx.update(member)

@@ -10,9 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS, monitor_ns_of
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import (
-    awaits_ports,
-    ended_at,
-    has_been_ready,
+    has_served,
     is_periodic,
     is_running,
     is_terminal,
@@ -20,6 +18,7 @@ from swarmlet.api.taskstate import (
 )
 from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
 from swarmlet.manager.orchestrator import restart
+from swarmlet.manager.orchestrator.actions import Wait
 from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.dependencies import (
     HasReported,
@@ -36,14 +35,13 @@ from swarmlet.manager.orchestrator.tasks import (
     node_fit_of,
     time_of,
 )
-from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.services.revision import Revision, is_held_back
 from swarmlet.rules.services.spec_changes import update_config_of
-from swarmlet.rules.services.updates import is_verified, last_good_spec
+from swarmlet.rules.services.updates import last_good_spec
 from swarmlet.rules.tasks.placement_rules import PlacementRules
-from swarmlet.rules.tasks.service_kind import has_stayed_up
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, is_done, slot_of
+from swarmlet.rules.tasks.service_kind import has_stayed_up, is_early_exit
+from swarmlet.rules.tasks.slot_tasks import Predicate, SlotTasks, age_order, is_done, slot_of
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 
@@ -91,8 +89,6 @@ class PlanContext:
         self.monitor = restart.timedelta_from_ns(monitor_ns_of(self.update_config))
         """For how long after its start a task's failure counts as a failure of the update."""
         self.budget = Budget(view, service, now)
-        self.takeovers_left = 0
-        """How many more tasks may be stopped now because their successors are prepared."""
 
     def node(self, node_id: str) -> pb.Node | None:
         """Returns the node as this plan first saw it, so that edits see the state that led to them."""
@@ -119,11 +115,7 @@ class PlanContext:
 
     def serves_while_leaving(self, task: pb.Task) -> bool:
         """Whether the task is running and has been ready, on a node that the task has to leave."""
-        return (
-            task.status.state == pb.TASK_STATE_RUNNING
-            and not awaits_ports(task)
-            and self.node_fit(task) is NodeFit.LEAVING
-        )
+        return has_served(task) and self.node_fit(task) is NodeFit.LEAVING
 
     def is_up(self, task: pb.Task) -> bool:
         """Whether the task is starting or running, on a node where the task can stay."""
@@ -139,19 +131,15 @@ class PlanContext:
         A service of unknown kind is treated as a server while it has other replicas to lose.
         """
         service = self.service
-        is_on_trial = (self.is_updating or self.is_paused) and not is_verified(service)
-        is_on_trial &= self.update_config.failure_action != pb.FAILURE_ACTION_CONTINUE
-        if not (is_on_trial and is_done(task)) or service.dependencies.must_complete:
+        if not ((self.is_updating or self.is_paused) and is_done(task) and is_early_exit(service, task)):
             return is_done(task)
-        if has_been_ready(task) and ended_at(task) - time_of(ready_since(task)) > self.monitor:
-            return True
         if service.last_good.kind != pb.SERVICE_KIND_UNKNOWN or is_periodic(task):
             return service.last_good.kind != pb.SERVICE_KIND_SERVER
         others = (other for other in self._good_tasks if slot_of(other) != slot_of(task))
         return not any(has_stayed_up(service, other, self.now) for other in others)
 
     def has_old_secret(self, task: pb.Task) -> bool:
-        """Whether the task uses a secret that is being replaced behind canaries: see `secret_rotation`."""
+        """Whether the task uses a secret that is being replaced behind canaries: see `canaries`."""
         rotated = self.service.gate.rotated_secrets
         return any(secret.secret_id in rotated for secret in task.spec.container_spec.secrets)
 
@@ -163,15 +151,15 @@ class PlanContext:
         """
         return self.is_paced and not self.budget.is_set and self.is_good(task) and bool(self._good_tasks)
 
-    def is_confirmed(self, task: pb.Task, plan: ReconcilePlan) -> bool:
-        """Whether the task's node is in touch with this leader. Requeues the plan if it is not.
+    def wait_for_report(self, task: pb.Task) -> Wait | None:
+        """Returns the wait for the task's node to get in touch with this leader; None if it is.
 
         After a failover, a task that has crashed in the meantime is still stored as running.
         """
         if self._has_reported(task.node_id):
-            return True
-        plan.requeue_at(self.now + REPORT_POLL)
-        return False
+            return None
+        reason = f"{self.view.hostname(task.node_id)} has yet to report to the leader."
+        return Wait(reason, until=self.now + REPORT_POLL)
 
     def stops_first(self, old: pb.Task, act: Act = Act.UPDATE) -> bool:
         """Whether the task has to stop before its successor starts."""
@@ -228,12 +216,14 @@ class PlanContext:
         )
 
 
-def sort_slot(context: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
+def sort_slot(
+    context: PlanContext, tasks: Sequence[pb.Task], is_outdated: Predicate | None = None
+) -> SlotTasks:
     """Sorts the tasks of one slot, at least one, into current and outdated ones.
 
-    The best of each kind comes first.
+    The best of each kind comes first. By default, tasks are outdated if they lack the current revision.
     """
-    slot = SlotTasks(list(map(context.clock.task, tasks)), context.revision.is_outdated)
+    slot = SlotTasks(list(map(context.clock.task, tasks)), is_outdated or context.revision.is_outdated)
     for kind in (slot.current, slot.outdated):
         if len(kind) > 1:
             kind.sort(key=lambda task: _rank(context, task), reverse=True)
@@ -244,7 +234,7 @@ def _rank(
     context: PlanContext, task: pb.Task
 ) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, int, str]]:
     """Returns a sort key by which the task that is most worth keeping in its slot is highest."""
-    is_running = task.status.state == pb.TASK_STATE_RUNNING and not awaits_ports(task)
+    is_running = has_served(task)
     return (
         context.is_viable(task),
         is_running,

@@ -1,7 +1,7 @@
 """Paces the drain of a node and the shutdown of its host: decides when each running task leaves.
 
 This controller only writes `Task.drain`. Until a task has its turn, the orchestrators treat it like a task on
-a paused node. Then `slot` gives it a successor, and `replacement` hands over as in a rebalance. A task that
+a paused node. Then `slot` gives it a successor, and hands over as in a rebalance. A task that
 must stop first needs a second permission: successors that wait for one image all become prepared at once.
 
 Dependents leave before their dependencies, and global tasks last, like Nomad's system jobs. Everything is
@@ -22,7 +22,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_occupying, is_ready, is_running
 from swarmlet.manager.orchestrator.dependencies import all_needed_by
-from swarmlet.manager.orchestrator.replacement import LEAVE_WAIT_MAX
+from swarmlet.manager.orchestrator.slot import LEAVE_WAIT_MAX
 from swarmlet.manager.orchestrator.tasks import awaits_turn, has_elapsed, is_drained
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit, patch
 from swarmlet.rules.nodes.departure import EVACUATE_SECONDS, is_shutting_down, takes_tasks

@@ -17,13 +17,14 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.cron import plan_schedule
+from swarmlet.manager.orchestrator.replacement import fill, replace
 from swarmlet.manager.orchestrator.services import (
     NEW_SLOTS_PER_PASS_MAX,
     ContextOf,
     ServiceController,
+    plan_slot,
     remove_all,
 )
-from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
 from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchanged_service
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.constraints import node_matches
@@ -138,7 +139,7 @@ def _plan_slot(
         return
     if not slot.current and task.status.state < pb.TASK_STATE_STARTING:
         # A run continues through an update, which may however fix what keeps a task from starting.
-        plan.edits.append(replace(context, task))
+        plan.edits.append(replace(context, task, pb.REPLACEMENT_CAUSE_UPDATE))
         return
     plan_slot(context, slot, plan)
 

@@ -7,25 +7,28 @@ would have. All other code can then read both from the task, without knowing the
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
+from swarmlet.manager.orchestrator.actions import Act
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import next_sequence, unchanged_service
-from swarmlet.manager.reconcile import ReconcilePlan, edit
+from swarmlet.manager.reconcile import edit
 from swarmlet.rules.tasks.slot_tasks import SlotTasks
 from swarmlet.store.tables import slot_key
 from swarmlet.store.transaction import Transaction
 
 
-def plan_kept_tasks(context: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
-    """Plans to update the placement of the slot's tasks, and to renumber one that outlasts its successors."""
+def kept_task_actions(context: PlanContext, slot: SlotTasks) -> Iterator[Act]:
+    """Updates the placement of the slot's tasks, and renumbers one that outlasts its successors."""
     desired = [*slot.current, *slot.outdated]
     # A task that has ended for good would run again if it became outdated.
     for task in desired or [slot.last]:
         if context.placement.of(task) != task.spec.placement:
-            plan.edits.append(_update_placement(context, task.id))
+            yield Act(f"update the placement of {task.name}", _update_placement(context, task.id))
     if len(desired) == 1 and desired[0] is not slot.last and slot.last.sequence and context.is_up(desired[0]):
-        plan.edits.append(_make_last(desired[0].id))
+        yield Act(f"renumber {desired[0].name}", _make_last(desired[0].id))
 
 
 @edit

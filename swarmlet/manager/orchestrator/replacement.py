@@ -1,201 +1,277 @@
-"""Replaces a slot's old task by a new one, while both are desired.
+"""Creates and stops the tasks of a slot, and records each replacement in the new task (`Task.replaces`).
 
-The old task keeps running until the new task has been ready for a moment. Sometimes the old task has to stop
-first (`Task.takes_place_of`), because `placement.overlap` requires it or the node lacks resources for both.
-It then runs until the new task is prepared, so an image that cannot be pulled causes no downtime.
+Updates, drains, rebalances, restarts and backups only ask for a replacement, and name its cause. The order
+and the new task's revision are chosen here, and only here is the disruption budget consulted. `slot` then
+takes the replacement to its end.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from datetime import timedelta
-from enum import Enum, auto
+from collections.abc import Sequence
+from copy import deepcopy
+from datetime import datetime
+from typing import TypeAlias
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_starting, is_unhealthy, ready_since
-from swarmlet.manager.allocator.requirements import is_allocated, lacks_further_network
-from swarmlet.manager.orchestrator import restart
-from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
-from swarmlet.manager.orchestrator.tasks import NodeFit, has_elapsed, is_over, time_of
-from swarmlet.manager.reconcile import ReconcilePlan
-from swarmlet.placement.overlap import Act
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, ended_by_itself, successors_of
+from swarmlet.api.jobs import runs_of
+from swarmlet.api.taskstate import has_served, is_desired_up, is_occupying
+from swarmlet.manager.orchestrator import budget
+from swarmlet.manager.orchestrator.actions import Act, Action, Wait
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.last_good import fallback_model
+from swarmlet.manager.orchestrator.stand_ins import leftovers
+from swarmlet.manager.orchestrator.tasks import (
+    NodeFit,
+    new_task,
+    shut_down,
+    slot_is_free,
+    stop,
+    time_of,
+    unchanged_service,
+)
+from swarmlet.manager.reconcile import Edit, edit
+from swarmlet.placement import overlap
+from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
+from swarmlet.rules.services.revision import is_held_back, is_unseen
+from swarmlet.rules.services.updates import is_verified
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, ended_by_itself
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables, data_of, slot_key
 
-OVERLAP_MAX = timedelta(seconds=10)
-"""The longest time that an old task runs beside its ready successor, if no other slot awaits its update."""
-LEAVE_WAIT_MAX = timedelta(minutes=2)
-"""How long a task that has to leave its node keeps serving while its successor is not ready."""
+Cause: TypeAlias = pb.ReplacementCause.ValueType
+_FORCED = (pb.REPLACEMENT_CAUSE_BACKUP, pb.REPLACEMENT_CAUSE_VOLUME_MOVE, pb.REPLACEMENT_CAUSE_VOLUME_CLAIM)
+"""A user has asked for these stops, so they ignore the order and the budget."""
 
 
-class Handover(Enum):
-    """When an old task stops, by the state of its successor."""
+def order_of(context: PlanContext, old: pb.Task, cause: Cause) -> pb.ReplacementOrder.ValueType:
+    """Returns when `old` stops. That depends on the cause and the spec, and never on earlier failures."""
+    is_leaving = context.serves_while_leaving(old)
+    if cause in _FORCED or old.HasField("job_iteration") or not (is_leaving or context.is_up(old)):
+        return pb.REPLACEMENT_ORDER_AT_ONCE
+    is_move = cause == pb.REPLACEMENT_CAUSE_REBALANCE or (is_leaving and context.is_drained(old))
+    stops_first = context.stops_first(old, overlap.Act.MOVE if is_move else overlap.Act.UPDATE)
+    return pb.REPLACEMENT_ORDER_STOP_FIRST if stops_first else pb.REPLACEMENT_ORDER_START_FIRST
 
-    AT_ONCE = auto()
-    WHEN_PREPARED = auto()
-    WHEN_READY = auto()
 
-
-def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
-    """Returns the task that the slot keeps, and the old task that may serve meanwhile, if any.
-
-    The slot must have at least one task that is desired up.
-    """
-    if len(slot.current) == 1 and not slot.outdated:
-        return slot.current[0], None
-    for task in slot.current:
-        moving = next((other for other in slot.current if task.moves_from == other.id), None)
-        if moving is not None:
-            is_moved = context.is_viable(task) and not context.is_updating
-            if not is_moved:
-                return moving, None
-            return task, (moving if context.is_up(moving) or context.serves_while_leaving(moving) else None)
-    current, replaced = slot.current, slot.outdated if slot.current else []
-    if not current and any(map(context.has_old_secret, slot.outdated)):
-        # Behind canaries, a task with a new secret takes over, although its revision is outdated too.
-        current = [task for task in slot.outdated if not context.has_old_secret(task)]
-        replaced = list(filter(context.has_old_secret, slot.outdated)) if current else []
-    new, *others = current or slot.outdated
-    serving = [task for task in replaced if context.is_up(task)]
-    if slot.current or not context.is_rolling or context.is_paced:
-        # Otherwise the update is about to create the slot's new task, and one old task suffices until then.
-        serving += (task for task in (*others, *replaced) if context.serves_while_leaving(task))
-    old = next(iter(serving), None)
+def ask_to_replace(context: PlanContext, slot: SlotTasks, task: pb.Task, cause: Cause) -> Action:
+    """Returns the action that gives the task a successor, or the wait that has to end first."""
     if (
-        context.is_paused
-        and current
-        and old is not None
-        and context.is_up(old)
-        and not _has_taken_over(context, new)
+        has_served(task)
+        and len(slot.current) + len(slot.outdated) > 1
+        and context.node_fit(task) is not NodeFit.LOST
     ):
-        # While the update is paused, a new task does not replace an old task that serves.
-        return old, None
-    return new, old
+        # The slot's present replacement ends first.
+        return Wait()
+    stops_first = order_of(context, task, cause) == pb.REPLACEMENT_ORDER_STOP_FIRST
+    wait = budget_wait(context, task, is_prepared_for=True) if stops_first else None
+    return wait or Act(
+        f"replace {task.name}: {pb.ReplacementCause.Name(cause)}", replace(context, task, cause)
+    )
 
 
-def _has_taken_over(context: PlanContext, task: pb.Task) -> bool:
-    """Whether a new task has finished starting and is healthy, or has completed for good."""
-    serves = not is_starting(task) and not is_unhealthy(task) and context.is_viable(task)
-    return serves or context.is_done(task)
+def ask_to_stop(context: PlanContext, task: pb.Task, reason: str, *, is_takeover: bool = False) -> Action:
+    """Returns the action that stops the task, or the wait for its disruption budget."""
+    return budget_wait(context, task) or Act(
+        f"stop {task.name}: {reason}", retire(context, task), is_takeover
+    )
 
 
-def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
-    """Whether the old task keeps running for now, while the new task replaces it. May requeue the plan.
+def budget_wait(context: PlanContext, task: pb.Task, *, is_prepared_for: bool = False) -> Wait | None:
+    """Returns the wait for the disruption budget before the task may stop; None if there is none.
 
-    If the old task is to stop so that a prepared task can start, this decrements `context.takeovers_left`,
-    the number of such stops that the update's parallelism still allows.
+    `is_prepared_for` asks instead whether a successor may be prepared that starts after that stop. It may,
+    unless a missing replica needs room on a node: the successor could take it, and the two would deadlock.
     """
-    if context.is_done(new):
-        return False
-    is_leaving = context.node_fit(old) is NodeFit.LEAVING
-    if is_leaving and context.serves_while_leaving(new):
-        # Both tasks have to leave their nodes. The new task alone serves until its own successor runs.
-        return False
-    if is_leaving and context.is_drained(old) and ended_by_itself(new) and _is_overdue(context, old):
-        # Otherwise each restart of a failing update would renew the wait.
-        return False
-    if is_leaving and new.takes_place_of:
-        # `drain` allows the stop once the new task is prepared.
-        is_held = context.is_drained(old) and not old.drain.may_stop
-        lacks_address = new.status.state == pb.TASK_STATE_NEW and new.status.err
-        return is_held and not lacks_address and _may_leave_later(context, new, plan)
-    if not context.is_viable(new) or is_unhealthy(new):
-        return not is_leaving or _may_leave_later(context, new, plan)
-    if not is_starting(new):
-        overlap = (
-            max(context.overlap_min, min(context.monitor, OVERLAP_MAX)) if context.is_updating else SETTLE
-        )
-        if has_elapsed(time_of(ready_since(new)), overlap, context.now, plan):
-            return context.awaits_first_batch and not context.is_confirmed(new, plan)
-        return True
-    if is_leaving:
-        return _may_leave_later(context, new, plan)
-    if (
-        new.status.state == pb.TASK_STATE_NEW
-        and new.status.err
-        and is_allocated(context.view, context.service)
-    ):
-        # The networks lack addresses for both tasks, so the old task stops first. A rebalance is not worth
-        # that downtime, and the stop is of no use if it frees no address where one is needed.
-        return bool(new.moves_from) or lacks_further_network(context.view, new, old)
-    if not new.takes_place_of or not _is_prepared(context, new) or context.takeovers_left <= 0:
-        return True
-    if context.awaited_service:
-        # The new task could not start yet.
-        return True
-    if not context.budget.allows(old):
-        # Return without using up a takeover: the budget may be waiting for another slot's takeover.
-        return True
-    context.takeovers_left -= 1
-    return False
+    if is_prepared_for and not context.budget.lacks_room_besides(task):
+        return None
+    if (wait := context.budget.why_wait(task)) is None:
+        return None
+    # A budget of 0 counts no missing replica, so only the task's successor can end the wait.
+    return Wait(f"{wait.reason}.", is_stall=wait.is_stalled and not context.budget.limit, budget=wait)
 
 
-def _may_leave_later(context: PlanContext, new: pb.Task, plan: ReconcilePlan) -> bool:
-    """Whether a task that must leave its node may keep running while its successor `new` starts.
+def force_replace(
+    view: Tables, task: pb.Task, now: datetime, cause: Cause = pb.REPLACEMENT_CAUSE_VOLUME_CLAIM
+) -> Edit:
+    """Returns an edit that takes the task off its data, whatever its restart policy and its budget.
 
-    False if no node was found for `new`, or LEAVE_WAIT_MAX after `new` was created. Requeues the plan for
-    that deadline.
+    A one-off task, or the task of a removed service, is only stopped.
     """
-    # A drained node is emptied even if no other node can run its tasks.
-    has_no_node = new.status.state == pb.TASK_STATE_PENDING and new.status.err
-    return not (has_elapsed(time_of(new.created_at), LEAVE_WAIT_MAX, context.now, plan) or has_no_node)
+    service = view.services.get(task.service_id)
+    if task.one_off or service is None:
+        return stop(task.id, now)
+    return replace(PlanContext(view, service, now), task, cause)
 
 
-def _is_overdue(context: PlanContext, old: pb.Task) -> bool:
-    """Whether the task's turn in a drain came more than LEAVE_WAIT_MAX ago."""
-    stored = context.view.tasks.get(old.id) or old
-    turn_at = context.clock.time_of(stored, stored.drain.turn_at)
-    return is_over(turn_at + LEAVE_WAIT_MAX, LEAVE_WAIT_MAX, context.now)
+@edit
+def retire(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
+    """Shuts a task down without creating a successor, unless the disruption budget forbids the stop."""
+    task = tx.get(pb.Task, planned.id)
+    if task is not None and task.desired_state < pb.TASK_STATE_SHUTDOWN:
+        _take_out(tx, context, task)
 
 
-def _is_prepared(context: PlanContext, task: pb.Task) -> bool:
-    """Whether the task has reached the state READY, and its restart delay is over."""
-    return task.status.state >= pb.TASK_STATE_READY and restart.start_is_due(task, context.now)
+@edit
+def replace(
+    tx: Transaction,
+    context: PlanContext,
+    planned: pb.Task,
+    cause: Cause,
+    *,
+    start_after: datetime | None = None,
+    restarts: int = 0,
+    moves_to: str = "",
+) -> None:
+    """Creates the successor of a task, unless the service has changed or the task has one already.
 
-
-def count_takeovers(context: PlanContext, slots: Iterable[SlotTasks]) -> None:
-    """Sets `context.takeovers_left`: how many more old tasks may now stop before their successors run.
-
-    The rollout already limits how many slots it begins at a time. But if the new image was missing, many
-    slots may be waiting for it, and all their tasks become prepared at once when the image appears.
+    If the task was itself to replace another that still runs, the successor takes over from that one.
+    It starts no earlier than `start_after`. `moves_to` is the node that a rebalance has chosen.
     """
-    changing = sum(_is_changing(context, slot) for slot in slots)
-    context.takeovers_left = (context.update_config.parallelism or len(context.view.tasks)) - changing
+    task, service = tx.get(pb.Task, planned.id), unchanged_service(tx, context.service)
+    if task is None or service is None or is_unseen(service) or tx.fills(slot_key(task)):
+        return
+    others = [other for other in _slot_in(tx, task) if other.id != task.id and is_desired_up(other)]
+    if is_desired_up(task) != is_desired_up(planned) or len(others) > is_desired_up(task):
+        return
+    is_at_once = order_of(context, task, cause) == pb.REPLACEMENT_ORDER_AT_ONCE
+    if others and has_served(task) and not is_at_once:
+        return
+    # A forced stop may also hit the old task of a replacement, whose successor is no predecessor.
+    old = next((other for other in others if other.replaces.task_id != task.id), task)
+    record = _record(context, task, cause, old)
+    if (others or is_at_once) and is_desired_up(task) and not _take_out(tx, context, task, cause):
+        return
+    if old is not task and record.cause == pb.REPLACEMENT_CAUSE_REBALANCE:
+        # A rebalance has one attempt, and its old task stays.
+        return
+    keeps_node = context.is_global or cause == pb.REPLACEMENT_CAUSE_BACKUP
+    successor = new_task(
+        tx,
+        service,
+        slot=task.slot,
+        node_id=task.node_id if keeps_node else "",
+        has_to_wait=start_after is not None or any(map(is_occupying, _slot_in(tx, task))),
+        start_after=start_after,
+        restarts=restarts,
+        like=_model_for(context, task, cause),
+        run=task.job_iteration.index if task.HasField("job_iteration") else None,
+        now=context.now,
+    )
+    successor.replaces.CopyFrom(record)
+    if record.order == pb.REPLACEMENT_ORDER_STOP_FIRST:
+        successor.takes_place_of = record.task_id
+    if moves_to:
+        successor.moves_from, successor.moves_to = task.id, moves_to
+    if cause in (pb.REPLACEMENT_CAUSE_BACKUP, pb.REPLACEMENT_CAUSE_VOLUME_MOVE):
+        successor.keeps_room_on = task.node_id
+    tx.create(successor)
 
 
-def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
-    """Whether the slot is amid a stop-first takeover: no old task is up, and the new task is starting."""
-    # The new task may belong to an update that the current update has superseded.
-    new = next(iter(slot.current or slot.outdated), None)
-    if new is None or any(context.is_up(task) for task in slot.outdated if task is not new):
+def _record(context: PlanContext, task: pb.Task, cause: Cause, old: pb.Task) -> pb.Replacement:
+    """Returns the record of the successor of `task`, which takes over from `old`."""
+    record = pb.Replacement(task_id=old.id, cause=cause, order=order_of(context, old, cause), attempt=1)
+    earlier = context.clock.task(task).replaces
+    is_continued = earlier.task_id == old.id
+    if is_continued and cause != pb.REPLACEMENT_CAUSE_UPDATE:
+        record.CopyFrom(earlier)
+        record.attempt += ended_by_itself(task)
+    record.began_at.FromDatetime(time_of(earlier.began_at) if is_continued else context.now)
+    return record
+
+
+def _model_for(context: PlanContext, task: pb.Task, cause: Cause) -> pb.Task | None:
+    """Returns a task whose revision the successor of `task` gets; None for the service's current revision.
+
+    Only an update spreads a revision that is not trusted yet: one that is held back, paused or paced.
+    """
+    service = context.service
+    if cause == pb.REPLACEMENT_CAUSE_SECRET:
+        return numbered_model(service.gate.stable, service, context.view.tasks.find("slot", slot_key(task)))
+    if cause == pb.REPLACEMENT_CAUSE_UPDATE:
+        return None
+    keeps_revision = cause in (pb.REPLACEMENT_CAUSE_BACKUP, pb.REPLACEMENT_CAUSE_REQUEUE)
+    if context.revision.is_outdated(task):
+        is_good = context.is_paused and context.is_good(task) and not is_verified(service)
+        if is_good and not context.is_held_back and context.fallback is not None:
+            # Unlike the task, the fallback has the placement rules that were changed during the update.
+            return numbered_model(context.fallback, service, [task])
+        # The other outdated tasks of a paused rollback have the revision that had to be rolled back.
+        keeps_revision |= is_good or service.update_status.state == pb.UPDATE_STATE_PAUSED
+        keeps_revision |= context.is_held_back or context.spares(task)
+    return task if keeps_revision else None
+
+
+def _slot_in(tx: Transaction, task: pb.Task) -> list[pb.Task]:
+    """Returns the stored tasks of the task's slot, as the transaction has changed them."""
+    tasks = (tx.get(pb.Task, other.id) for other in tx.view.tasks.find("slot", slot_key(task)))
+    return [other for other in tasks if other is not None]
+
+
+def _take_out(tx: Transaction, context: PlanContext, task: pb.Task, cause: Cause | None = None) -> bool:
+    """Sets the task's desired state to SHUTDOWN. Returns False instead if the budget is spent by now.
+
+    A task on a node that is down may return: see `manager.returning_tasks`.
+    """
+    if cause not in _FORCED and not budget.spend(tx, task, context.now):
         return False
-    # A task that was not ready in time has failed, although it keeps running.
-    is_on_its_way = is_starting(new) and not new.status.not_ready.is_overdue
-    return bool(new.takes_place_of) and _is_prepared(context, new) and is_on_its_way
+    node = context.node(task.node_id)
+    may_run = is_occupying(task) and task.desired_state != pb.TASK_STATE_READY
+    if node is None or node.status.state != pb.NODE_STATE_DOWN or not may_run:
+        shut_down(tx, task, pb.TASK_STATE_SHUTDOWN, context.now)
+        return True
+    with tx.edit(task) as changed:
+        changed.desired_state = pb.TASK_STATE_SHUTDOWN
+        changed.may_return = True
+        changed.node_lost_at.FromDatetime(context.now)
+        changed.status.err = f"node down: {node.status.message or HEARTBEAT_FAILURE}"
+    return True
 
 
-def handover_of(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> Handover:
-    """Returns when a task stops that has ended or cannot stay on its node, and gets a successor now.
+@edit
+def fill(
+    tx: Transaction,
+    context: PlanContext,
+    number: int,
+    node_id: str,
+    tasks: Sequence[pb.Task],
+    *,
+    run: int | None = None,
+) -> None:
+    """Creates a task for a slot that has none now; `tasks` are the slot's earlier tasks.
 
-    It stops at once after a successor has failed: later successors are ordinary restarts. It also does while
-    its own predecessor still serves.
+    For a job, `run` is the iteration that the new task belongs to.
     """
-    if not context.serves_while_leaving(leaving):
-        return Handover.AT_ONCE
-    if any(task is not leaving and context.is_viable(task) for task in slot.outdated):
-        return Handover.AT_ONCE
-    if _has_failed_successor(context, leaving, slot):
-        return Handover.AT_ONCE
-    is_drained = context.is_drained(leaving)
-    if not context.stops_first(leaving, Act.MOVE if is_drained else Act.UPDATE):
-        return Handover.WHEN_READY
-    return Handover.WHEN_PREPARED if is_drained and leaving.drain.HasField("turn_at") else Handover.AT_ONCE
+    service = tx.get(pb.Service, context.service.id)
+    if service is None or is_unseen(service) or not slot_is_free(tx, service.id, number, node_id):
+        return
+    if is_held_back(service) and not service.gate.HasField("stable"):
+        return
+    if run is not None and run not in runs_of(service.job_status):
+        return
+    model = context.fallback if service == context.service else fallback_model(tx.view, service)
+    like = None if model is None else numbered_model(model, service, tasks)
+    data = context.data if like is None else data_of(like)
+    has_to_wait = any(map(is_occupying, tasks)) or bool(leftovers(context.view, data))
+    task = new_task(
+        tx,
+        service,
+        slot=number,
+        node_id=node_id,
+        has_to_wait=has_to_wait,
+        like=like,
+        run=run,
+        now=context.now,
+    )
+    tx.create(task)
 
 
-def _has_failed_successor(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
-    """Whether a successor has failed, and no release, rollback or resumed update has followed."""
-    failed = filter(ended_by_itself, successors_of(leaving, slot.tasks))
-    if not context.revision.is_outdated(leaving):
-        # An automatic rollback keeps the start time of the update that it undoes.
-        failed = filter(lambda task: not context.revision.is_outdated(task), failed)
-    began = time_of(context.service.update_status.started_at)
-    return any(time_of(task.created_at) > began for task in failed)
+def numbered_model(model: pb.Task, service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
+    """Returns a copy of the template task `model` with the highest spec version among it and `earlier`.
+
+    A task made from the copy thus sorts after the slot's `earlier` tasks: see `age_order`. The version is
+    capped below the service's current one.
+    """
+    numbered = deepcopy(model)
+    newest = max(task.spec_version.index for task in (model, *earlier))
+    numbered.spec_version.index = min(newest, service.spec_version.index - 1)
+    return numbered

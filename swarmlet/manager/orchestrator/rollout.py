@@ -1,232 +1,102 @@
-"""Rolling updates: which slots get the new revision, in what order, and when failures cause a pause or a
-rollback.
+"""Rolling updates: which slots get the new revision, in what order, and when failures stop the update. Pure.
 
-Called by the service planners with all slots of a service. Nothing is kept between two calls, so a new
-leader continues where the old one stopped: `slot_updates` reads the progress from the tasks, and each
-result is sent as an event to the state machine, `rules.services.updates`.
+Nothing is kept between two plans, so a new leader continues where the old one stopped: `slot_updates` reads
+the progress from the tasks, and each result is an event of the state machine, `rules.services.updates`.
 
-Unlike in SwarmKit (manager/orchestrator/update), the `first_batch` must pass before others start, and slots
-in which nothing serves are replaced before those that serve. While the `gate` is at its canaries, only their
-slots take part. A `budget` may keep an old task running for longer.
+Unlike in SwarmKit (manager/orchestrator/update), the first batch acts as a canary: no other slot is updated
+until it has stayed up for a moment. Slots in which nothing serves are replaced before those that serve, so
+that a series of bad releases costs no more replicas than one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import has_closed_port, is_ready, is_running, is_unhealthy
+from swarmlet.api.taskstate import ended_at, has_closed_port, is_ready, is_running, is_unhealthy
 from swarmlet.api.updatestate import tolerates
-from swarmlet.manager.orchestrator import first_batch, gate
+from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.replacement import Handover, handover_of
+from swarmlet.manager.orchestrator.replacement import Cause, ask_to_replace, ask_to_stop
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
-from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
-from swarmlet.manager.orchestrator.slot import replace, retire
-from swarmlet.manager.orchestrator.slot_updates import SlotUpdate, classify_slot, is_of_update, no_node_until
-from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, has_elapsed, is_over, time_of
-from swarmlet.manager.orchestrator.update_events import fail_update, send_event
-from swarmlet.manager.reconcile import Edit, ReconcilePlan
-from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.manager.orchestrator.slot_updates import (
+    SlotUpdate,
+    classify_slot,
+    ended_before_update,
+    is_of_update,
+    no_node_until,
+)
+from swarmlet.manager.orchestrator.update_events import fail_update, send
+from swarmlet.manager.orchestrator.update_waits import waits_of
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.readiness import is_overdue
+from swarmlet.rules.services.spec_changes import Change, classify
 from swarmlet.rules.tasks.slot_tasks import (
     Phase,
     Progress,
     SlotTasks,
     age_order,
+    ended_by_itself,
     is_done,
     reached_running_at,
     waits_for_node,
 )
 from swarmlet.rules.tasks.task_errors import name_with_node
+from swarmlet.util.quantities import format_duration
+
+FIRST_BATCH_WAIT_MAX = timedelta(seconds=10)
+"""The first batch has to stay up for the monitor time, but at most for this long."""
 
 
-def plan_rollout(
-    context: PlanContext, slot_tasks: Sequence[SlotTasks], plan: ReconcilePlan
-) -> Iterator[None]:
-    """Adds to `plan` the next steps of the service's update, and its beginning and end.
-
-    Yields after classifying each slot, so that planning may pause.
-    """
-    if context.is_paused or context.service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
-        return
-    if not context.is_updating:
-        _plan_at_rest(context, slot_tasks, plan)
-        return
-    slots: list[SlotUpdate] = []
-    for tasks in slot_tasks:
-        slots.append(classify_slot(context, tasks))
-        yield
-    if context.is_held_back:
-        _plan_canaries(context, slots, plan)
-    elif _stop_on_failure(context, slots, plan):
-        return
-    elif slots and all(slot.has_no_capacity for slot in slots):
-        # No slot has room for its task, so nothing that runs is updated yet.
-        return
-    elif context.awaits_first_batch:
-        _plan_first_batch(context, slots, plan)
-    elif any(map(_is_in_progress, slots)):
-        _advance(context, slots, plan)
-    elif _is_monitor_over(context, slots, plan):
-        is_verified = not any(slot.failed for slot in slots) and _has_run_well(context, slot_tasks, plan)
-        plan.edits.append(send_event(context, updates.Completed(is_verified)))
-
-
-def _plan_at_rest(context: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePlan) -> None:
-    """Plans to start an update if tasks are outdated, for a service with no update in progress.
-
-    Otherwise plans to mark an unverified revision as good, once one of its tasks has stayed up for the
-    monitor time or has completed.
-    """
+def actions_at_rest(context: PlanContext, slots: Sequence[SlotTasks]) -> list[Action]:
+    """Starts an update if tasks are outdated, or marks a revision as good once a task of it has stayed up."""
+    service = context.service
     # Nearly always, comparing revisions is enough to see that there is nothing to do.
     suspects = (slot for slot in slots if slot.outdated or not slot.current)
     if any(classify_slot(context, slot).progress in (Progress.OUTDATED, Progress.IDLE) for slot in suspects):
-        plan.edits.append(send_event(context, updates.Started()))
-    elif not updates.is_verified(context.service) and _has_run_well(context, slots, plan):
-        plan.edits.append(send_event(context, updates.Verified()))
-
-
-def _has_run_well(context: PlanContext, slots: Iterable[SlotTasks], plan: ReconcilePlan) -> bool:
-    """Whether a task of the current revision has stayed up for the monitor time, or has done its work."""
-    tasks = (slot.task for slot in slots if slot.phase in (Phase.RUNNING, Phase.DONE))
-    current = (task for task in tasks if not context.revision.is_outdated(task))
-    return any(first_batch.has_stayed_up(context, task, context.monitor, plan) for task in current)
-
-
-def _plan_first_batch(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> None:
-    """Updates only the slots of the first batch, until all of them have passed."""
-    batch = first_batch.members(context, slots)
-    if all(first_batch.has_passed(context, slot, plan) for slot in batch):
-        plan.edits.append(send_event(context, updates.FirstBatchPassed()))
-    else:
-        _advance(context, batch, plan)
-
-
-def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> None:
-    """Updates as many slots as the spec wants canaries, and holds the update once the canaries run."""
-    canaries = [slot for slot in slots if slot.progress in (Progress.CHANGING, Progress.DONE)]
-    others = [slot for slot in slots if slot.progress in (Progress.OUTDATED, Progress.IDLE)]
-    paused = _tasks_on_paused_nodes(context, slots)
-    paused_canaries = sum(not context.revision.is_outdated(task) for task in paused)
-    wanted = context.service.spec.canary.tasks - paused_canaries
-    if len(canaries) < wanted:
-        canaries += _candidates(context, others)[: wanted - len(canaries)]
-    is_held = context.service.update_status.state == pb.UPDATE_STATE_HELD
-    if _stop_on_failure(context, canaries, plan):
-        return
-    lack_nodes = bool(canaries) and all(slot.has_no_capacity for slot in canaries)
-    # Slots that this same plan creates are not among `slots`.
-    is_growing = 0 < len(slots) < context.service.spec.mode.replicated.replicas
-    covers_all = len(canaries) == len(slots) and not is_growing and not _has_absent_nodes(context, slots)
-    if covers_all and not context.service.gate.HasField("held_at"):
-        # Nothing is left to hold back. Scaling down does not end a hold, however.
-        plan.edits.append(send_event(context, updates.Promoted()))
-    elif not is_held and lack_nodes:
-        # No canary runs, so nothing shows that the revision works.
-        return
-    elif context.awaits_first_batch:
-        _plan_first_batch(context, canaries, plan)
-    elif any(map(_is_in_progress, canaries)):
-        _advance(context, canaries, plan)
-        if is_held:
-            plan.edits.append(send_event(context, updates.Progressed()))
-    elif not is_held and not _is_monitor_over(context, canaries, plan):
-        return
-    elif not context.service.gate.rotated_secrets:
-        is_tested = (
-            paused_canaries > 0 or not canaries or any(_has_lasted(context, slot) for slot in canaries)
-        )
-        _hold_at_canaries(context, len(canaries) + paused_canaries, len(slots) + len(paused), plan, is_tested)
-    elif failed := plan_rotation(context, [slot.slot for slot in others], plan):
-        failure = updates.TaskFailed(_reason(context, failed), is_done=is_done(failed))
-        plan.edits.append(send_event(context, failure))
-
-
-def _has_absent_nodes(context: PlanContext, slots: list[SlotUpdate]) -> bool:
-    """Whether a global service has more nodes than canaries, counting nodes now left out of the update."""
-    if not context.is_global or not slots:
-        return False
-    spec = context.service.spec
-    used = {task.node_id for task in context.view.tasks.find("service", context.service.id)}
-    nodes = (context.node(node_id) for node_id in used - {slot.task.node_id for slot in slots})
-    constraints = spec.task_template.placement.constraints
-    absent = sum(node is not None and node_matches(constraints, node) for node in nodes)
-    return absent > 0 and len(slots) + absent > spec.canary.tasks
-
-
-def _tasks_on_paused_nodes(context: PlanContext, slots: list[SlotUpdate]) -> list[pb.Task]:
-    """Returns the running task of a global service on each node that takes no part in its update."""
-    if not context.is_global:
+        return [send(context, updates.Started())]
+    if updates.is_verified(service):
         return []
-    taking_part = {slot.task.node_id for slot in slots}
-    tasks = sorted(context.view.tasks.find("service", context.service.id), key=age_order)
-    running = (task for task in tasks if is_running(task) and context.is_viable(task))
-    return list({task.node_id: task for task in running if task.node_id not in taking_part}.values())
+    is_release = classify(service.previous_spec, service.spec) is Change.RELEASE
+    if slots and is_release and service.HasField("previous_spec") and not service.update_status.state:
+        # A release to a stopped service finds no outdated task, and has to prove itself all the same.
+        return [send(context, updates.Started())]
+    return [*_waits_to_run_well(context, slots)] or [send(context, updates.Verified())]
 
 
-def _candidates(context: PlanContext, outdated: list[SlotUpdate]) -> list[SlotUpdate]:
-    """Returns the outdated slots in the order in which they become canaries.
+def update_actions(context: PlanContext, slots: list[SlotUpdate]) -> list[Action]:
+    """Returns the next steps of a running update or rollback, or what it waits for."""
+    if failure := failure_of(context, slots):
+        return [failure]
+    if slots and all(slot.has_no_capacity for slot in slots):
+        # No slot has room for its task, so nothing that runs is updated yet.
+        return [wait for slot in slots for wait in waits_of(context, slot)]
+    if actions := batch_actions(context, slots) or monitor_waits(context, slots):
+        return list(actions)
+    is_verified = not any(slot.failed for slot in slots) and not _waits_to_run_well(
+        context, (slot.slot for slot in slots)
+    )
+    return [send(context, updates.Completed(is_verified))]
 
-    First come the canaries of a rollout that this one has superseded, then the slots that serve.
-    """
-    if context.is_global:
-        constraints = context.service.spec.task_template.placement.constraints
-        nodes = ((slot, context.view.nodes.get(slot.task.node_id)) for slot in outdated)
-        outdated = [slot for slot, node in nodes if node is not None and node_matches(constraints, node)]
-    stable = context.service.gate.stable.spec.container_spec
-    return sorted(
-        outdated, key=lambda slot: (slot.task.spec.container_spec == stable, slot.progress is Progress.IDLE)
+
+def batch_actions(context: PlanContext, slots: list[SlotUpdate]) -> list[Action]:
+    """Updates the first batch, and once that has passed the other slots. Empty if all have been updated."""
+    if not context.awaits_first_batch:
+        return advance(context, slots, pb.REPLACEMENT_CAUSE_UPDATE)
+    batch = _first_batch(context, slots)
+    waits = [wait for slot in batch for wait in _waits_to_pass(context, slot)]
+    return (
+        [*advance(context, batch, pb.REPLACEMENT_CAUSE_UPDATE), *waits]
+        if waits
+        else [send(context, updates.FirstBatchPassed())]
     )
 
 
-def _has_lasted(context: PlanContext, canary: SlotUpdate) -> bool:
-    """Whether the canary has had a node and a ready task since the hold began, or has ended by itself."""
-    if canary.has_no_capacity:
-        return False
-    if canary.failed is not None or any(map(is_done, canary.slot.recent)):
-        return True
-    since = reached_running_at(canary.task)
-    return since is not None and is_over(since + context.canary_wait, context.canary_wait, context.now)
-
-
-def _hold_at_canaries(
-    context: PlanContext, canaries: int, slots: int, plan: ReconcilePlan, is_tested: bool
-) -> None:
-    """Plans to hold the update at its canaries, or to promote it once the canary wait is over.
-
-    `canaries` and `slots` are the numbers of updated slots and of all slots, for the status message.
-    Without `is_tested`, no canary has run throughout, and the wait begins again when it is over.
-    """
-    status, since = context.service.update_status, time_of(context.service.gate.held_at)
-    is_due = bool(context.canary_wait) and context.now >= since + context.canary_wait
-    # After a clock was set back the wait begins again: it must not end early.
-    if (
-        status.state != pb.UPDATE_STATE_HELD
-        or since > context.now + CLOCK_SLACK
-        or (is_due and not is_tested)
-    ):
-        plan.edits.append(gate.hold_at_canaries(context, canaries, slots, context.now))
-    elif is_due:
-        plan.edits.append(send_event(context, updates.Promoted()))
-    elif status.message != gate.canary_hold_message(context, canaries, slots, since):
-        plan.edits.append(gate.hold_at_canaries(context, canaries, slots, since))
-    elif context.canary_wait:
-        plan.requeue_at(since + context.canary_wait)
-
-
-def _is_in_progress(slot: SlotUpdate) -> bool:
-    """Whether the slot's update is unfinished, or its old task still runs."""
-    return slot.progress is not Progress.DONE or slot.replaced is not None
-
-
-def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> None:
-    """Gives further slots their new tasks, as far as the parallelism, the delay and the budget allow."""
-    config = context.update_config
-    delay = timedelta_from_ns(config.delay_ns)
-    busy = 0
+def advance(context: PlanContext, slots: list[SlotUpdate], cause: Cause) -> list[Action]:
+    """Asks to replace further tasks, as far as the parallelism and the delay allow. Empty if none is left."""
+    if all(slot.progress is Progress.DONE and slot.replaced is None for slot in slots):
+        return []
     for slot in () if context.awaits_first_batch else slots:
         if slot.progress is Progress.IDLE and context.spares(slot.task):
             slot.progress = Progress.OUTDATED
@@ -236,36 +106,49 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
     waiting.sort(
         key=lambda slot: (context.is_good(slot.task), is_ready(slot.task), not context.is_drained(slot.task))
     )
+    actions: list[Action] = []
+    places = context.update_config.parallelism or len(slots)
     for slot in slots:
-        pause = max(delay, context.overlap_min) if slot.replaced else delay
-        replaced_at = slot.reached_at if slot.is_replaced else None
-        is_unplaced = slot.slot.current and waits_for_node(slot.task)
-        if is_unplaced and (until := no_node_until(context, slot.task)) > context.now:
-            plan.requeue_at(until)
+        if slot.progress is Progress.DONE and waits_for_node(slot.task):
+            actions += waits_of(context, slot) if no_node_until(context, slot.task) > context.now else ()
         if slot.progress is Progress.IDLE:
-            busy += 1
-            # The slot's task may still be running, on a node that it has to leave.
-            overlaps = handover_of(context, slot.task, slot.slot) is Handover.WHEN_READY
-            if overlaps or context.budget.allows(slot.task):
-                plan.edits.append(_replace(context, slot))
-        elif (
-            slot.progress is Progress.CHANGING
-            or _awaits_readiness(slot)
-            or (replaced_at and not has_elapsed(replaced_at, pause, context.now, plan))
-            or (slot.replaced and not context.budget.allows(slot.replaced))
-        ):
-            busy += 1
-        elif slot.replaced and waiting:
-            # If no other slot waits for its turn, the old task stays longer: see `replacement.OVERLAP_MAX`.
-            plan.edits.append(retire(context, slot.replaced))
-    limit = config.parallelism or len(slots)
-    allowed = (
-        slot
-        for slot in waiting
-        if not context.stops_first(slot.task) or context.budget.allows_preparing(slot.task)
-    )
-    for slot in islice(allowed, max(limit - busy, 0)):
-        plan.edits.append(_replace(context, slot))
+            places -= 1
+            actions += [ask_to_replace(context, slot.slot, slot.task, cause), *slot.waits]
+        elif waits := _waits_in_batch(context, slot):
+            places -= 1
+            actions += waits
+        elif slot.replaced is not None:
+            stop = ask_to_stop(context, slot.replaced, "the next batch is due")
+            places -= isinstance(stop, Wait)
+            # If no other slot waits for its turn, the old task stays longer: see `slot.OVERLAP_MAX`.
+            actions += [stop] if waiting else slot.waits
+    for slot in waiting:
+        if places <= 0:
+            break
+        actions.append(action := ask_to_replace(context, slot.slot, slot.task, cause))
+        if isinstance(action, Act) or action.budget is None:
+            places -= 1
+            actions += slot.waits
+    return actions or [Wait()]
+
+
+def _waits_in_batch(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
+    """Returns why a slot that has got its new task still counts against the parallelism."""
+    if slot.progress is Progress.CHANGING or _awaits_readiness(slot):
+        return waits_of(context, slot)
+    if not slot.is_replaced or slot.reached_at is None:
+        return []
+    delay = timedelta_from_ns(delay_ns := context.update_config.delay_ns)
+    if wait := wait_for(
+        "", slot.reached_at, max(delay, context.overlap_min) if slot.replaced else delay, context.now
+    ):
+        return [
+            wait._replace(reason=f"The next task follows after a delay of {format_duration(delay_ns)}.")
+            if delay
+            else wait,
+            *slot.waits,
+        ]
+    return []
 
 
 def _awaits_readiness(slot: SlotUpdate) -> bool:
@@ -282,61 +165,105 @@ def _awaits_readiness(slot: SlotUpdate) -> bool:
     )
 
 
-def _replace(context: PlanContext, slot: SlotUpdate) -> Edit:
-    """Returns the edit that creates the slot's new task. An old task that is up is not stopped yet."""
-    if context.is_up(slot.task):
-        handover = Handover.WHEN_PREPARED if context.stops_first(slot.task) else Handover.WHEN_READY
-    else:
-        handover = handover_of(context, slot.task, slot.slot)
-    return replace(
-        context,
-        slot.task,
-        is_canary=context.is_held_back,
-        stop_old=handover is Handover.AT_ONCE,
-        waits_for=slot.task.id if handover is Handover.WHEN_PREPARED else "",
+def _first_batch(context: PlanContext, slots: list[SlotUpdate]) -> list[SlotUpdate]:
+    """Returns the slots of the first batch. Before it has started, returns those that may form it."""
+    started = [slot for slot in slots if _has_started(slot)]
+    serving = [slot for slot in slots if slot.progress is Progress.OUTDATED]
+    idle = [slot for slot in slots if slot.progress is Progress.IDLE]
+    broken = [slot for slot in idle if not context.spares(slot.task)]
+    if started or broken:
+        return [*started, *broken]
+    unverified = [slot for slot in serving if not context.is_good(slot.task)]
+    return unverified or [*idle[: context.update_config.parallelism or None], *serving]
+
+
+def _has_started(slot: SlotUpdate) -> bool:
+    """Whether the slot has got the new revision, and can show whether that revision works."""
+    if slot.progress in (Progress.OUTDATED, Progress.IDLE) or slot.has_no_capacity:
+        return False
+    if not slot.slot.current:
+        return ended_by_itself(slot.task)
+    # An added replica may find room only after other replicas have been updated.
+    return slot.is_replaced or not waits_for_node(slot.task)
+
+
+def _waits_to_pass(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
+    """Returns why a slot of the first batch still blocks the update. A tolerated failure counts as passed."""
+    if not _has_started(slot):
+        return [Wait()]
+    if slot.failed is not None or not slot.slot.current:
+        return []
+    attempts = (task for task in slot.slot.attempts() if not ended_before_update(context, task))
+    waits = _waits_to_stay_up(context, attempts, min(context.monitor, FIRST_BATCH_WAIT_MAX))
+    return waits and [*waits, *waits_of(context, slot)]
+
+
+def _waits_to_run_well(context: PlanContext, slots: Iterable[SlotTasks]) -> list[Wait]:
+    """Returns no waits once a task of the current revision has stayed up for the monitor time, or is done."""
+    tasks = (slot.task for slot in slots if slot.phase in (Phase.RUNNING, Phase.DONE))
+    return _waits_to_stay_up(
+        context, (task for task in tasks if not context.revision.is_outdated(task)), context.monitor
     )
 
 
-def _is_monitor_over(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> bool:
-    """Whether the monitor time of all new tasks is over."""
-    if again := [slot.task for slot in slots if slot.is_tried_again]:
-        for task in filter(waits_for_node, again):
-            plan.requeue_at(no_node_until(context, task))
-        return False
+def _waits_to_stay_up(context: PlanContext, tasks: Iterable[pb.Task], duration: timedelta) -> list[Wait]:
+    """Returns no waits once one of the tasks was ready for the duration, or has completed."""
+    waits = [Wait()]
+    for task in tasks:
+        since = reached_running_at(task)
+        if context.is_done(task) or (since and ended_by_itself(task) and ended_at(task) - since > duration):
+            return []
+        if since and is_ready(task) and context.is_viable(task):
+            wait = wait_for(_keep_running(duration), since, duration, context.now) or context.wait_for_report(
+                task
+            )
+            if wait is None:
+                return []
+            waits.append(wait)
+    return waits
+
+
+def monitor_waits(context: PlanContext, slots: list[SlotUpdate]) -> list[Wait]:
+    """Returns no waits once the monitor time of all new tasks is over."""
+    if again := [slot for slot in slots if slot.is_tried_again]:
+        return [wait for slot in again for wait in waits_of(context, slot)]
     watched = [slot for slot in slots if slot.is_replaced]
-    if not watched:
-        # Scaling has left only slots that began with the new revision, or restarts have filled their history.
-        watched = [slot for slot in slots if is_of_update(context, slot.task)]
+    # Scaling may have left only slots that began with the new revision, or restarts filled their history.
+    watched = watched or [slot for slot in slots if is_of_update(context, slot.task)]
     done_at = max((slot.reached_at for slot in watched if slot.reached_at), default=None)
-    if done_at is not None and not has_elapsed(done_at, context.monitor, context.now, plan):
-        return False
-    if any(map(_awaits_readiness, watched)):
-        return False
-    return all(context.is_confirmed(slot.task, plan) for slot in watched if is_running(slot.task))
+    if done_at and (wait := wait_for(_keep_running(context.monitor), done_at, context.monitor, context.now)):
+        return [wait]
+    unready = [wait for slot in filter(_awaits_readiness, watched) for wait in waits_of(context, slot)]
+    reports = (context.wait_for_report(slot.task) for slot in watched if is_running(slot.task))
+    return unready or [wait for wait in reports if wait is not None]
 
 
-def _stop_on_failure(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> bool:
-    """Pauses or rolls back the update if too many tasks have failed. Returns whether that is so."""
+def _keep_running(duration: timedelta) -> str:
+    duration_ns = duration // timedelta(microseconds=1) * 1000
+    return f"The new tasks must keep running for {format_duration(duration_ns)}."
+
+
+def failure_of(context: PlanContext, slots: list[SlotUpdate]) -> Act | None:
+    """Returns the action that pauses or rolls back the update, if too many tasks have failed."""
     config = context.update_config
-    if config.failure_action == pb.FAILURE_ACTION_CONTINUE:
-        return False
     failures = [slot.failed for slot in slots if slot.failed is not None]
+    if not failures or config.failure_action == pb.FAILURE_ACTION_CONTINUE:
+        return None
     involved = sum(slot.is_replaced or slot.progress is not Progress.DONE for slot in slots)
-    if not failures or tolerates(config, len(failures) / max(involved, 1)):
-        return False
+    if tolerates(config, len(failures) / max(involved, 1)):
+        return None
     task = max(failures, key=age_order)
     failure = updates.TaskFailed(
-        _reason(context, task),
+        describe_failure(context, task),
         has_no_node=waits_for_node(task),
         is_rejected=task.status.state == pb.TASK_STATE_REJECTED,
         is_overdue=is_overdue(task, context.service),
         is_done=is_done(task),
     )
-    plan.edits.append(fail_update(context, failure))
-    return True
+    return Act(failure.message, fail_update(context, failure))
 
 
-def _reason(context: PlanContext, failed: pb.Task) -> str:
+def describe_failure(context: PlanContext, failed: pb.Task) -> str:
     """Returns a message with the failed task's name and error. The update's state says what followed."""
     node = context.view.nodes.get(failed.node_id)
     # A global service's tasks are named by the ids of their nodes, which mean nothing to users.

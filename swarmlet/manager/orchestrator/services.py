@@ -7,24 +7,28 @@ of jobs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import count, islice
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_ready, is_terminal
-from swarmlet.manager.orchestrator import gate
+from swarmlet.manager.orchestrator import budget, gate
+from swarmlet.manager.orchestrator.actions import Act, Action, Wait, carry_out
+from swarmlet.manager.orchestrator.canaries import canary_actions
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported
-from swarmlet.manager.orchestrator.kept_tasks import plan_kept_tasks
+from swarmlet.manager.orchestrator.kept_tasks import kept_task_actions
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
-from swarmlet.manager.orchestrator.replacement import count_takeovers
-from swarmlet.manager.orchestrator.rollout import plan_rollout
+from swarmlet.manager.orchestrator.replacement import fill, retire
+from swarmlet.manager.orchestrator.rollout import actions_at_rest, update_actions
 from swarmlet.manager.orchestrator.scale_down import surplus_slots
-from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
+from swarmlet.manager.orchestrator.slot import slot_actions, takeovers_left
+from swarmlet.manager.orchestrator.slot_updates import classify_slot
 from swarmlet.manager.orchestrator.tasks import mode_of, stop, was_assigned
-from swarmlet.manager.reconcile import Key, ReconcilePlan
+from swarmlet.manager.orchestrator.update_waits import wait_actions
+from swarmlet.manager.reconcile import Key, ReconcilePlan, patch
 from swarmlet.rules.nodes.global_nodes import is_paused_for, may_stay
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, is_given_up, last_task, may_follow
@@ -160,6 +164,52 @@ def remove_all(context: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePl
     )
 
 
+def plan_slot(context: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
+    """Plans one slot by itself. Only a plan of all slots knows whether the parallelism allows a takeover."""
+    actions = slot_actions(context, slot)
+    carry_out((action for action in actions if isinstance(action, Wait) or not action.is_takeover), plan)
+
+
+def plan_slots(context: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePlan) -> Iterator[None]:
+    """Plans all slots of a service, then its update, and stores what these wait for."""
+    actions: list[Action] = []
+    waits: list[list[Wait]] = []
+    takeovers = takeovers_left(context, slots)
+    for slot in slots:
+        waits.append([])
+        for action in slot_actions(context, slot):
+            takeovers -= (is_takeover := isinstance(action, Act) and action.is_takeover)
+            actions += [] if is_takeover and takeovers < 0 else [action]
+            waits[-1] += [action] if isinstance(action, Wait) else []
+        yield
+    actions += yield from rollout_actions(context, slots, waits)
+    carry_out(actions, plan)
+    budget_wait = next(
+        (action.budget for action in actions if isinstance(action, Wait) and action.budget), None
+    )
+    if budget_wait is not None or (context.budget.is_set and plan.edits):
+        # Also after a stop that was allowed: `budget.spend` may still refuse it.
+        plan.requeue_at(context.now + budget.POLL_INTERVAL)
+    if context.service.budget_wait != (budget_wait or pb.BudgetWait()):
+        plan.edits.append(patch(context.service, budget_wait=budget_wait))
+
+
+def rollout_actions(
+    context: PlanContext, slots: Sequence[SlotTasks], waits: Sequence[Sequence[Wait]]
+) -> Generator[None, None, list[Action]]:
+    """Returns the next steps of the service's update, given each slot's waits. Yields where it may pause."""
+    if context.is_paused or context.service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+        return []
+    if not context.is_updating:
+        return actions_at_rest(context, slots)
+    slot_updates = []
+    for slot, slot_waits in zip(slots, waits, strict=True):
+        slot_updates.append(classify_slot(context, slot, slot_waits))
+        yield
+    actions = (canary_actions if context.is_held_back else update_actions)(context, slot_updates)
+    return [*actions, *wait_actions(context, actions)]
+
+
 def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
     """Plans the replicated slots on a node. Queues the whole service if it has an update or a budget."""
     contexts: dict[str, PlanContext] = {}
@@ -216,12 +266,7 @@ def _plan_replicated(context: PlanContext, plan: ReconcilePlan) -> Iterator[None
             remove_all(context, tasks, plan)
             yield
 
-    count_takeovers(context, kept.values())
-    for slot in kept.values():
-        plan_slot(context, slot, plan)
-        yield
-    yield from plan_rollout(context, list(kept.values()), plan)
-    context.budget.report(plan)
+    yield from plan_slots(context, list(kept.values()), plan)
 
 
 def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
@@ -246,10 +291,7 @@ def _plan_global(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         by_node.setdefault(task.node_id, []).append(task)
     found = (_slot_of_node(context, node_id, tasks, plan) for node_id, tasks in by_node.items())
     slots = [slot for slot in found if slot is not None]
-    count_takeovers(context, slots)
-    for slot in slots:
-        plan_slot(context, slot, plan)
-    yield from plan_rollout(context, slots, plan)
+    yield from plan_slots(context, slots, plan)
 
 
 def _slot_of_node(
@@ -281,7 +323,7 @@ def _slot_of_node(
         if _is_amid_takeover(context, tasks):
             plan_slot(context, sort_slot(context, tasks), plan)
         elif tasks:
-            plan_kept_tasks(context, sort_slot(context, tasks), plan)
+            carry_out(kept_task_actions(context, sort_slot(context, tasks)), plan)
         # Running tasks stay on a paused node. Ended tasks are not restarted until the node is active again.
         plan.edits.extend(
             stop(task.id, context.now)

@@ -1,131 +1,256 @@
-"""Plans one slot of a service: its current task, and the replacement of one that ended or must move.
+"""Decides the next step of one slot: when its old task stops, when its new one starts, and what follows a
+task that has ended or cannot stay on its node. Pure.
 
-A slot is a number (replicated) or a node (global). It has at most one desired task, or two while a new task
-takes over from the old task (`replacement`). The service planners call this module. It decides neither the
-number of slots nor the order of an update (`rollout`).
+A slot is a number (replicated) or a node (global). It has one desired task, or two during a replacement.
+The old task keeps running until the new one has been ready for a moment. If it has to stop first, it runs
+until the new one is prepared, so an image that cannot be pulled causes no downtime.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from copy import deepcopy
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import is_desired_ready, is_desired_up, is_occupying
-from swarmlet.manager.orchestrator import budget, restart
-from swarmlet.manager.orchestrator.context import REPORT_POLL, PlanContext
-from swarmlet.manager.orchestrator.kept_tasks import plan_kept_tasks
-from swarmlet.manager.orchestrator.last_good import fallback_model
-from swarmlet.manager.orchestrator.replacement import Handover, handover_of, keeps_old_task, pair_of
-from swarmlet.manager.orchestrator.stand_ins import awaited_until, leftovers, why_held, why_no_stand_in
-from swarmlet.manager.orchestrator.tasks import (
-    NodeFit,
-    is_over,
-    new_task,
-    shut_down,
-    slot_is_free,
-    start_prepared,
-    stop,
-    time_of,
+from swarmlet.api.taskstate import (
+    is_desired_ready,
+    is_occupying,
+    is_ready,
+    is_starting,
+    is_unhealthy,
+    ready_since,
 )
-from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit, patch
+from swarmlet.manager.allocator.requirements import is_allocated, lacks_further_network
+from swarmlet.manager.orchestrator import restart
+from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
+from swarmlet.manager.orchestrator.context import REPORT_POLL, SETTLE, PlanContext
+from swarmlet.manager.orchestrator.earlier_leaders import missing_record
+from swarmlet.manager.orchestrator.kept_tasks import kept_task_actions
+from swarmlet.manager.orchestrator.replacement import ask_to_replace, ask_to_stop, budget_wait, replace
+from swarmlet.manager.orchestrator.stand_ins import awaited_until, leftovers, why_held, why_no_stand_in
+from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, start_prepared, time_of
+from swarmlet.manager.reconcile import patch
 from swarmlet.placement.overlap import STAND_IN_DELAY, exclude_each_other, guarded_share
-from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
-from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
-from swarmlet.rules.services.updates import is_verified
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, may_follow, successors_of
+from swarmlet.rules.tasks.slot_tasks import (
+    SlotTasks,
+    ended_by_itself,
+    may_follow,
+    successors_of,
+    waits_for_node,
+)
 from swarmlet.rules.tasks.stop_settings import grace_period_ns, stopped_until
-from swarmlet.store.store import Transaction
-from swarmlet.store.tables import Tables, data_of, slot_key
+from swarmlet.store.tables import data_of
 from swarmlet.store.volumes import claimed_keys
 
+OVERLAP_MAX = timedelta(seconds=10)
+"""The longest time that an old task runs beside its ready successor, if no other slot awaits its update."""
+LEAVE_WAIT_MAX = timedelta(minutes=2)
+"""How long a task that has to leave its node keeps serving while its successor is not ready."""
 STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
 
+_LEAVING_CAUSES = (pb.REPLACEMENT_CAUSE_DRAIN, pb.REPLACEMENT_CAUSE_CONSTRAINT)
+"""After a failed successor, the old task stops if the budget allows it. A rebalance gives up instead, and
+with any other cause the old task stays. Either way, `_follow` retries after the restart delay."""
 
-def plan_slot(context: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
-    """Plans one slot by itself: stops surplus tasks, and replaces or starts the task that remains."""
-    plan_kept_tasks(context, slot, plan)
+
+def slot_actions(context: PlanContext, slot: SlotTasks) -> Iterator[Action]:
+    """Yields the slot's next steps: stops surplus tasks, and replaces or starts the task that remains."""
+    yield from kept_task_actions(context, slot)
     desired = [*slot.current, *slot.outdated]
     if not desired:
         return
-    new, old = pair_of(context, slot)
-    if old is not None and not keeps_old_task(context, old, new, plan):
-        old = None
-    for task in [task for task in desired if task is not new and task is not old]:
-        if context.budget.allows(task):
-            plan.edits.append(retire(context, task))
-        elif old is None:
-            old = task
-    if old is not None and _has_to_make_room(context, new, old):
-        plan.edits.append(retire(context, new))
+    if record := missing_record(context, desired):
+        yield record
+        return
+    new, old = _pair_of(context, desired)
+    kept = None
+    for task in desired:
+        if task is not new:
+            action = _hand_over(context, task, new) if task is old else ask_to_stop(context, task, "surplus")
+            kept = kept or (task if isinstance(action, Wait) or action.is_takeover else None)
+            yield action
+    if kept is not None and _gives_way(context, new, kept):
+        yield ask_to_stop(context, new, "its predecessor stays")
     elif not context.is_viable(new):
-        _follow(context, new, old, slot, plan)
-    elif new.desired_state == pb.TASK_STATE_READY:
-        _start_when_due(context, new, old, slot, plan)
+        yield from _follow(context, new, kept, slot)
+    elif is_desired_ready(new):
+        yield from _start_when_due(context, new, kept, slot)
 
 
-def _has_to_make_room(context: PlanContext, new: pb.Task, old: pb.Task) -> bool:
-    """Whether `new` has to be shut down, because a missing replica may need the resources that it reserves.
+def takeovers_left(context: PlanContext, slots: Sequence[SlotTasks]) -> int:
+    """Returns how many more old tasks may now stop before their successors run.
 
-    This applies while `new` waits on another node for `old` to stop, and the disruption budget forbids
-    preparing a successor.
+    The rollout already limits how many slots it begins at a time. But if the new image was missing, many
+    slots may be waiting for it, and all their tasks become prepared at once when the image appears.
     """
-    waits_on_other_node = new.takes_place_of == old.id and new.node_id != old.node_id
-    return waits_on_other_node and context.stops_first(old) and not context.budget.allows_preparing(old)
+    return (context.update_config.parallelism or len(slots)) - sum(
+        _is_changing(context, slot) for slot in slots
+    )
+
+
+def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
+    """Whether the slot is amid a stop-first takeover: no old task is up, and the new task is starting."""
+    # The new task may belong to an update that the current update has superseded.
+    new = next(iter(slot.current or slot.outdated), None)
+    if (
+        new is None
+        or not new.takes_place_of
+        or any(context.is_up(task) for task in slot.outdated if task is not new)
+    ):
+        return False
+    # A task that was not ready in time has failed, although it keeps running.
+    return _is_prepared(context, new) and is_starting(new) and not new.status.not_ready.is_overdue
+
+
+def _is_prepared(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task has reached the state READY, and its restart delay is over."""
+    return task.status.state >= pb.TASK_STATE_READY and restart.start_is_due(task, context.now)
+
+
+def _pair_of(context: PlanContext, desired: list[pb.Task]) -> tuple[pb.Task, pb.Task | None]:
+    """Returns the task that the slot keeps, and the old task that may serve meanwhile, if any.
+
+    `desired` has the best task first. That one stays unless a stored replacement is still wanted.
+    """
+    pairs = ((new, old) for new in desired for old in desired if new.replaces.task_id == old.id)
+    new, old = next(pairs, (desired[0], None))
+    if old is not None and new.replaces.cause == pb.REPLACEMENT_CAUSE_REBALANCE:
+        if not context.is_viable(new) or context.is_updating:
+            return old, None
+    elif old is None or not _is_wanted(context, new, old):
+        new = desired[0]
+        old = next((task for task in desired[1:] if _is_wanted(context, new, task)), None)
+    if old is None or not (context.is_up(old) or context.serves_while_leaving(old)):
+        return new, None
+    has_taken_over = context.is_done(new) or (
+        context.is_viable(new) and not (is_starting(new) or is_unhealthy(new))
+    )
+    # While the update is paused, a new task does not replace an old task that serves.
+    return (old, None) if context.is_paused and context.is_up(old) and not has_taken_over else (new, old)
+
+
+def _is_wanted(context: PlanContext, new: pb.Task, old: pb.Task) -> bool:
+    """Whether there is still a reason for `new` to take over from `old`."""
+    if not context.revision.is_outdated(new):
+        return context.revision.is_outdated(old) or context.serves_while_leaving(old)
+    if not context.revision.is_outdated(old):
+        return False
+    if context.serves_while_leaving(old):
+        # A running update gives the slot another successor, and retries no outdated one.
+        return context.is_viable(new) or not context.is_rolling or context.spares(new)
+    return context.has_old_secret(old) and not context.has_old_secret(new)
+
+
+def _gives_way(context: PlanContext, new: pb.Task, old: pb.Task) -> bool:
+    """Whether `new` is abandoned: it has to leave its node too, or reserves room that a replica lacks."""
+    if context.serves_while_leaving(new):
+        return is_ready(old) and context.is_viable(old) and new.replaces.task_id == old.id
+    waits_elsewhere = new.takes_place_of == old.id and new.node_id != old.node_id and context.stops_first(old)
+    return waits_elsewhere and budget_wait(context, old, is_prepared_for=True) is not None
+
+
+def _hand_over(context: PlanContext, old: pb.Task, new: pb.Task) -> Action:
+    """Decides whether the old task stops now, or keeps running while the new task replaces it."""
+    if context.is_done(new):
+        return ask_to_stop(context, old, "its successor has completed")
+    if context.serves_while_leaving(new) and not _gives_way(context, new, old):
+        return ask_to_stop(context, old, "its successor serves")
+    if context.is_viable(new) and not is_starting(new) and not is_unhealthy(new):
+        overlap = (
+            max(context.overlap_min, min(context.monitor, OVERLAP_MAX)) if context.is_updating else SETTLE
+        )
+        reason = f"{new.name} has to keep running for a moment before its predecessor stops."
+        wait = wait_for(reason, time_of(ready_since(new)), overlap, context.now)
+        wait = wait or (context.wait_for_report(new) if context.awaits_first_batch else None)
+        return wait or ask_to_stop(context, old, "its successor is ready")
+    if context.node_fit(old) is NodeFit.LEAVING:
+        return _leave(context, old, new)
+    if (
+        new.status.state == pb.TASK_STATE_NEW
+        and new.status.err
+        and is_allocated(context.view, context.service)
+    ):
+        # A rebalance is not worth the downtime, and the stop is of no use if it frees no needed address.
+        is_useless = new.moves_from or lacks_further_network(context.view, new, old)
+        return Wait() if is_useless else ask_to_stop(context, old, "its successor needs its address")
+    if (
+        new.takes_place_of
+        and context.is_viable(new)
+        and _is_prepared(context, new)
+        and not context.awaited_service
+    ):
+        return ask_to_stop(context, old, "its successor is prepared", is_takeover=True)
+    return Wait()
+
+
+def _leave(context: PlanContext, old: pb.Task, new: pb.Task) -> Action:
+    """Decides whether a task that must leave its node stops although its successor is not ready."""
+    record = new.replaces
+    if record.cause in _LEAVING_CAUSES and (ended_by_itself(new) or record.attempt > 1):
+        return ask_to_stop(context, old, "its successor has failed")
+    if waits_for_node(new) and (new.takes_place_of or new.status.state == pb.TASK_STATE_PENDING):
+        # A drained node is emptied even if no other node can run its tasks.
+        return ask_to_stop(context, old, "its successor finds no node or address")
+    # `drain` allows the stop once the new task is prepared.
+    if new.takes_place_of and (old.drain.may_stop if context.is_drained(old) else _is_prepared(context, new)):
+        return ask_to_stop(context, old, "its successor is prepared")
+    since = max(time_of(record.began_at), time_of(old.drain.turn_at))
+    wait = wait_for(
+        f"{old.name} keeps serving until its successor can start.", since, LEAVE_WAIT_MAX, context.now
+    )
+    return wait or ask_to_stop(context, old, "it has waited long enough")
 
 
 def _start_when_due(
-    context: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
-) -> None:
-    """Plans to start a prepared task once no stop, delay, dependency or predecessor holds it back.
+    context: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks
+) -> Iterator[Action]:
+    """Starts a prepared task once no stop, delay, dependency or predecessor holds it back.
 
     `beside` is the slot's old task, if that keeps running for now.
     """
     if (held_until := stopped_until(context.service, context.now)) is not None:
-        plan.requeue_at(held_until)
+        yield Wait(f"{task.name} starts when the backup of its service has ended.", until=held_until)
         return
     if not restart.start_is_due(task, context.now):
-        plan.requeue_at(time_of(task.start_after))
-        return
-    if _waits_for_dependency(context, task, plan):
+        yield _restart_delay(task, time_of(task.start_after))
         return
     earlier = (*slot.tasks, *leftovers(context.view, data_of(task)))
     predecessors = [other for other in earlier if other.id != task.id and is_occupying(other)]
-    if predecessors and task.status.state < pb.TASK_STATE_ASSIGNED:
-        # Which predecessors the task has to wait for depends on the node that it gets.
-        return
-    if beside is not None and task.takes_place_of:
-        return
+    if task.status.state < pb.TASK_STATE_ASSIGNED:
+        # Its node decides whom it waits for. It may get one only at the next boot, without its dependencies.
+        if predecessors or context.service.dependencies.needs:
+            return
+    elif task.awaited_service != context.awaited_service:
+        yield Act(
+            f"show the dependency of {task.name}",
+            patch(task, is_desired_ready, awaited_service=context.awaited_service),
+        )
+    if context.awaited_service:
+        yield Wait(until=context.now + REPORT_POLL)
+    elif beside is None or not task.takes_place_of:
+        yield _start_after_predecessors(context, task, predecessors, beside, slot)
+
+
+def _start_after_predecessors(
+    context: PlanContext, task: pb.Task, predecessors: list[pb.Task], beside: pb.Task | None, slot: SlotTasks
+) -> Action:
+    """Starts the task unless it has to wait for one of `predecessors` other than `beside`."""
     if predecessors and why_held(context.view, task):
-        # The wait may take days. Replace the task by an unassigned task, which shows why it is pending and
-        # reserves no resources.
-        plan.edits.append(replace(context, task, like=task, is_canary=context.is_held_back))
-        return
+        # The wait may take days. An unassigned task shows why it is pending, and reserves no resources.
+        return ask_to_replace(context, slot, task, pb.REPLACEMENT_CAUSE_REQUEUE)
     if len(predecessors) == 1 and _has_overlapped(context, task, predecessors[0], slot):
         # The old task may have a grace period of hours.
         predecessors = []
-    deadlines = (waits_until(context, task, old) for old in predecessors if old is not beside)
-    until = max((deadline for deadline in deadlines if deadline), default=None)
-    if until is None:
-        missing_service = next((service.spec.name for service in context.missing_services), "")
-        plan.edits.append(start_prepared(task.id, missing_service))
-    else:
-        plan.requeue_at(until)
-
-
-def _waits_for_dependency(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> bool:
-    """Whether `depends_on` keeps the task from starting. Plans to store the awaited service's name."""
-    if task.status.state < pb.TASK_STATE_ASSIGNED:
-        # The task may get a node only at the next boot, when its dependencies are missing.
-        return bool(context.service.dependencies.needs)
-    if task.awaited_service != context.awaited_service:
-        plan.edits.append(patch(task, is_desired_ready, awaited_service=context.awaited_service))
-    if context.awaited_service:
-        plan.requeue_at(context.now + REPORT_POLL)
-    return bool(context.awaited_service)
+    stopping = (old for old in predecessors if old is not beside)
+    if deadlines := [(until, old) for old in stopping if (until := waits_until(context, task, old))]:
+        until, old = max(deadlines, key=lambda deadline: deadline[0])
+        hostname = context.view.hostname(old.node_id)
+        reason = f"{task.name} waits for {hostname}, where its predecessor may still run."
+        # `wait_of` explains the wait for a predecessor whose node can report.
+        return Wait(reason if context.node_fit(old) is NodeFit.LOST else "", until=until)
+    missing_service = next((service.spec.name for service in context.missing_services), "")
+    return Act(f"start {task.name}", start_prepared(task.id, missing_service))
 
 
 def waits_until(context: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
@@ -185,223 +310,56 @@ def _has_overlapped(context: PlanContext, task: pb.Task, stopping: pb.Task, slot
     )
 
 
-def _follow(
-    context: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
-) -> None:
-    """Replaces the slot's task, which has ended or cannot stay on its node, if another one may follow.
+def _follow(context: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks) -> Iterator[Action]:
+    """Replaces a task that has ended or cannot stay on its node, if another may follow. Owns all retries.
 
-    `beside` is the slot's old task, which `ended` was meant to replace, if the old task keeps running.
+    `beside` is the slot's old task, which `task` was meant to replace, if the old task keeps running.
     """
-    fit = context.node_fit(ended)
+    fit = context.node_fit(task)
     if context.is_global and fit is not NodeFit.FITS:
-        plan.edits.append(retire(context, ended))
-        return
-    is_outdated = bool(slot.outdated) and ended is slot.outdated[0]
-    is_spared = is_outdated and context.spares(ended)
-    if is_outdated and context.is_rolling and not is_spared:
+        yield ask_to_stop(context, task, "its node is drained or down")
+    elif context.is_rolling and context.revision.is_outdated(task) and not context.spares(task):
         # The rollout gives the slot the new revision at once; a restart delay would gain nothing.
         return
-    lost_its_node = fit is not NodeFit.FITS or ended.status.state == pb.TASK_STATE_ORPHANED
-    is_due = restart.start_is_due(ended, context.now)
-    if not is_due and not lost_its_node:
-        # The task failed while being prepared. Wait out its delay, so that the slot does not restart at once.
-        plan.requeue_at(time_of(ended.start_after))
-        return
-    is_followed = may_follow(ended, slot.tasks)
-    retry_at = None if lost_its_node or not is_followed else restart.retry_at(ended, context.now)
-    if retry_at is not None and retry_at > context.now:
-        plan.requeue_at(retry_at)
-        return
-    handover = handover_of(context, ended, slot) if is_followed else Handover.AT_ONCE
-    if handover is not Handover.WHEN_READY and not context.budget.allows(ended):
-        return
-    if not is_followed:
-        plan.edits.append(retire(context, ended))
-        return
-    if is_due:
-        restarts = restart.restarts_after(ended)
-        delay = restart.delay_before(restarts, ended.spec.restart_policy)
-        start_after = context.now if lost_its_node or ended.status.ended_after_probe else context.now + delay
-    else:
-        # The ended task's restart delay is not over, so its successor waits for the remainder.
-        restarts, start_after = ended.restarts, time_of(ended.start_after)
-    waits_for = ended.takes_place_of if beside is not None else ""
-    plan.edits.append(
-        replace(
-            context,
-            ended,
-            start_after=retry_at or (start_after if start_after > context.now else None),
-            restarts=restarts,
-            keep_revision=is_spared,
-            stop_old=handover is Handover.AT_ONCE,
-            waits_for=ended.id if handover is Handover.WHEN_PREPARED else waits_for,
-        )
+    elif may_follow(task, slot.tasks):
+        has_lost_node = fit is not NodeFit.FITS or task.status.state == pb.TASK_STATE_ORPHANED
+        yield _move_on(context, task, slot) if has_lost_node else _restart(context, task)
+    elif beside is None or task.replaces.cause not in _LEAVING_CAUSES:
+        # Without its last attempt, a task that a budget keeps on its node would get a first successor again.
+        yield ask_to_stop(context, task, "no task may follow it")
+
+
+def _move_on(context: PlanContext, task: pb.Task, slot: SlotTasks) -> Action:
+    """Replaces a task that has lost its node or has to leave it. Its restart delay carries over."""
+    cause = pb.REPLACEMENT_CAUSE_NODE_LOSS
+    if context.node_fit(task) is NodeFit.LEAVING:
+        cause = pb.REPLACEMENT_CAUSE_DRAIN if context.is_drained(task) else pb.REPLACEMENT_CAUSE_CONSTRAINT
+    if context.serves_while_leaving(task):
+        return ask_to_replace(context, slot, task, cause)
+    is_due = restart.start_is_due(task, context.now)
+    start_after, restarts = (
+        (None, restart.restarts_after(task)) if is_due else (time_of(task.start_after), task.restarts)
     )
+    return Act(f"move {task.name}", replace(context, task, cause, start_after=start_after, restarts=restarts))
 
 
-@edit
-def retire(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
-    """Shuts a task down without creating a successor, unless the disruption budget forbids the stop."""
-    task = tx.get(pb.Task, planned.id)
-    if (
-        task is not None
-        and task.desired_state < pb.TASK_STATE_SHUTDOWN
-        and budget.spend(tx, task, context.now)
-    ):
-        _take_out(tx, context, task)
-
-
-def _take_out(tx: Transaction, context: PlanContext, task: pb.Task) -> None:
-    """Sets the task's desired state to SHUTDOWN.
-
-    A task on a node that is down may return: see `manager.returning_tasks`.
-    """
-    node = context.node(task.node_id)
-    is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
-    may_run = is_occupying(task) and task.desired_state != pb.TASK_STATE_READY
-    if node is None or not (is_down and may_run):
-        shut_down(tx, task, pb.TASK_STATE_SHUTDOWN, context.now)
-        return
-    with tx.edit(task) as changed:
-        changed.desired_state = pb.TASK_STATE_SHUTDOWN
-        changed.may_return = True
-        changed.node_lost_at.FromDatetime(context.now)
-        changed.status.err = f"node down: {node.status.message or HEARTBEAT_FAILURE}"
-
-
-@edit
-def replace(
-    tx: Transaction,
-    context: PlanContext,
-    old: pb.Task,
-    *,
-    start_after: datetime | None = None,
-    restarts: int = 0,
-    keep_revision: bool = False,
-    is_canary: bool = False,
-    stop_old: bool = True,
-    ignores_budget: bool = False,
-    keeps_room: bool = False,
-    waits_for: str = "",
-    node_id: str = "",
-    like: pb.Task | None = None,
-) -> None:
-    """Creates a task in the slot of `old`; its desired state is READY first if it has to wait.
-
-    With `keep_revision`, the new task gets the old task's revision, because the service's current revision is
-    not trusted yet. The same applies while an update is paused, and behind a gate unless `is_canary` is set.
-    `like` is a task whose revision the new task gets instead, and `node_id` is the node that it must run on.
-
-    With `stop_old`, the old task is shut down too. `waits_for` is the id of the task that has to stop before
-    the new task starts: see `Task.takes_place_of`. `ignores_budget` is for a stop that a user has explicitly
-    requested, as for a backup. With `keeps_room`, no other task gets the old task's resources.
-    """
-    current = tx.get(pb.Task, old.id)
-    service = tx.get(pb.Service, old.service_id)
-    if service is None or current is None or is_unseen(service):
-        return
-    if is_held_back(service):
-        if is_canary and context.clock.service(service).gate != context.service.gate:
-            return
-        keep_revision = not is_canary and Revision(service, tx.view.nodes.get).is_outdated(current)
-    elif context.is_paused and context.revision.is_outdated(current):
-        is_good = context.is_good(current) and not is_verified(context.service)
-        # The other outdated tasks of a paused rollback have the revision that had to be rolled back.
-        keep_revision |= is_good or context.service.update_status.state == pb.UPDATE_STATE_PAUSED
-        if like is None and context.fallback is not None and is_good:
-            # Unlike the old task, the fallback has the placement rules that were changed during the update.
-            like = numbered_model(context.fallback, service, [current])
-    if is_desired_up(old):
-        if not is_desired_up(current) or tx.fills(slot_key(current)):
-            return
-        if stop_old:
-            if not (ignores_budget or budget.spend(tx, current, context.now)):
-                return
-            _take_out(tx, context, current)
-    elif not slot_is_free(tx, old.service_id, old.slot, old.node_id):
-        return
-    known = (tx.get(pb.Task, task.id) for task in tx.view.tasks.find("slot", slot_key(old)))
-    slot = [task for task in known if task is not None]
-    if sum(map(is_desired_up, slot)) > 1:
-        # Another plan has already created the old task's successor.
-        return
-    task = new_task(
-        tx,
-        service,
-        slot=old.slot,
-        node_id=old.node_id if context.is_global else node_id,
-        has_to_wait=start_after is not None or any(map(is_occupying, slot)),
-        start_after=start_after,
-        restarts=restarts,
-        like=like or (current if keep_revision else None),
-        run=current.job_iteration.index if current.HasField("job_iteration") else None,
-        now=context.now,
+def _restart(context: PlanContext, ended: pb.Task) -> Action:
+    """Replaces a task that has ended by one that starts after the restart delay."""
+    # A task that failed while being prepared waits out its own delay, or the slot would restart at once.
+    if not restart.start_is_due(ended, context.now):
+        return _restart_delay(ended, time_of(ended.start_after))
+    start_after = restart.retry_at(ended, context.now)
+    if start_after is not None and start_after > context.now:
+        return _restart_delay(ended, start_after)
+    restarts = restart.restarts_after(ended)
+    delay = restart.delay_before(restarts, ended.spec.restart_policy)
+    if start_after is None and delay and not ended.status.ended_after_probe:
+        start_after = context.now + delay
+    successor = replace(
+        context, ended, pb.REPLACEMENT_CAUSE_ENDED, start_after=start_after, restarts=restarts
     )
-    # If a budget has kept the task that `old` was waiting for, the new one waits for it too.
-    is_still_up = any(other.id == current.takes_place_of and is_desired_up(other) for other in slot)
-    task.takes_place_of = waits_for or (current.takes_place_of if is_still_up else "")
-    if keeps_room:
-        task.keeps_room_on = current.node_id
-    tx.create(task)
+    return Act(f"restart {ended.name}", successor)
 
 
-def force_replace(view: Tables, task: pb.Task, now: datetime) -> Edit:
-    """Returns an edit that replaces the task, whatever its restart policy and its budget.
-
-    This takes a task off a copy of its data at a user's request. A one-off task, or the task of a
-    removed service, is only stopped.
-    """
-    service = view.services.get(task.service_id)
-    if task.one_off or service is None:
-        return stop(task.id, now)
-    return replace(PlanContext(view, service, now), task, ignores_budget=True)
-
-
-@edit
-def fill(
-    tx: Transaction,
-    context: PlanContext,
-    number: int,
-    node_id: str,
-    tasks: Sequence[pb.Task],
-    *,
-    run: int | None = None,
-) -> None:
-    """Creates a task for a slot that has none now; `tasks` are the slot's earlier tasks.
-
-    For a job, `run` is the iteration that the new task belongs to.
-    """
-    service = tx.get(pb.Service, context.service.id)
-    if service is None or is_unseen(service) or not slot_is_free(tx, service.id, number, node_id):
-        return
-    if is_held_back(service) and not service.gate.HasField("stable"):
-        return
-    if run is not None and run not in runs_of(service.job_status):
-        return
-    model = context.fallback if service == context.service else fallback_model(tx.view, service)
-    like = None if model is None else numbered_model(model, service, tasks)
-    data = context.data if like is None else data_of(like)
-    has_to_wait = any(map(is_occupying, tasks)) or bool(leftovers(context.view, data))
-    task = new_task(
-        tx,
-        service,
-        slot=number,
-        node_id=node_id,
-        has_to_wait=has_to_wait,
-        like=like,
-        run=run,
-        now=context.now,
-    )
-    tx.create(task)
-
-
-def numbered_model(model: pb.Task, service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
-    """Returns a copy of the template task `model` with the highest spec version among it and `earlier`.
-
-    A task made from the copy thus sorts after the slot's `earlier` tasks: see `age_order`. The version is
-    capped below the service's current one.
-    """
-    numbered = deepcopy(model)
-    newest = max(task.spec_version.index for task in (model, *earlier))
-    numbered.spec_version.index = min(newest, service.spec_version.index - 1)
-    return numbered
+def _restart_delay(task: pb.Task, until: datetime) -> Wait:
+    return Wait(f"{task.name} starts after its restart delay.", time_of(task.created_at), until)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, has_been_ready, is_ready, is_terminal, ready_since
+from swarmlet.manager.orchestrator.actions import Wait
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.restart import start_is_due
 from swarmlet.manager.orchestrator.stand_ins import absent_tasks
@@ -46,10 +48,18 @@ class SlotUpdate:
     """Whether the slot's task has no node, for another cause than the update: see `lacks_node_anyway`."""
     is_tried_again: bool = False
     """Whether new tasks ran or ended in the slot before the update was resumed, but none has since."""
+    waits: Sequence[Wait] = ()
+    """What `slot.slot_actions` waits for in this plan."""
 
 
-def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
+def classify_slot(context: PlanContext, slot: SlotTasks, waits: Sequence[Wait] = ()) -> SlotUpdate:
     """Returns the slot's progress in the update, with when a new task was ready and which has failed."""
+    update = _classify(context, slot)
+    update.waits = waits
+    return update
+
+
+def _classify(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
     is_displaced, newest = lacks_node_anyway(context, slot), slot.newest
     unplaced = [] if is_displaced else [task for task in slot.recent if _has_no_node(context, task)]
     own = (task for task in slot.recent if is_of_update(context, task))

@@ -7,6 +7,7 @@ from dataclasses import replace
 from swarmlet.api import pb
 from swarmlet.api.updatestate import is_rolling_back
 from swarmlet.control.validation.ports import port_conflict
+from swarmlet.manager.orchestrator.actions import Act
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.last_good import prepare_earlier_spec
 from swarmlet.manager.orchestrator.tasks import unchanged_service
@@ -22,6 +23,11 @@ from swarmlet.store.updates import after_event
 _KEEPS_CANARIES = (
     "that would drop the canaries, which ran well until a secret or config changed. Correct its data"
 )
+
+
+def send(context: PlanContext, event: updates.Event) -> Act:
+    """Returns the action that applies the event to the service's update."""
+    return Act(f"{context.service.spec.name}: {type(event).__name__}", send_event(context, event))
 
 
 @edit

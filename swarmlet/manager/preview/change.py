@@ -10,13 +10,19 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.data.database_programs import image_keys
 from swarmlet.rules.data.storage import Storage
 from swarmlet.store.tables import Tables
+from swarmlet.store.updates import with_unused_restart_counter
 
 
 class ProposedChange:
     def __init__(self, view: Tables, request: pb.PreviewLossesRequest) -> None:
         self.view = view
         self.request = request
-        self.specs = {spec.name: spec for spec in request.specs}
+        self.specs = {
+            spec.name: with_unused_restart_counter(
+                view, view.services.by_name(spec.name) or pb.Service(), spec
+            )
+            for spec in request.specs
+        }
         self.removed = {s.spec.name: s for s in map(view.services.get, request.removed_service_ids) if s}
         self.removed_nodes = {node.id: node for node in map(view.nodes.get, request.removed_node_ids) if node}
         self.nodes = {node.id: node for node in request.nodes if view.nodes.get(node.id) is not None}

@@ -16,13 +16,14 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_desired_up, is_running, ready_since
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.budget import Budget, Missing, until
+from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.dependencies import runs_once
-from swarmlet.manager.orchestrator.tasks import is_over, mode_of, new_task, stop, time_of
+from swarmlet.manager.orchestrator.replacement import replace
+from swarmlet.manager.orchestrator.tasks import is_over, mode_of, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
 from swarmlet.placement.failures import FAILURES_WINDOW
 from swarmlet.placement.node_set import NodeSet
-from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.placement.slot_nodes import slot_nodes
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.services.readiness import start_period_seconds
@@ -30,7 +31,7 @@ from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
-from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
 KEY = "rebalance"
@@ -265,16 +266,10 @@ def _move(tx: Transaction, planned: pb.Task, node_id: str, now: datetime) -> Non
     service = tx.get(pb.Service, planned.service_id)
     if task is None or service is None or not is_running(task) or service.update_status.state in UPDATING:
         return
-    if is_unseen(service) or is_held_back(service):
-        return
-    others = (other for other in tx.view.tasks.find("slot", slot_key(task)) if other.id != task.id)
-    if tx.fills(slot_key(task)) or any(is_desired_up(other) for other in others):
-        return
-    successor = new_task(tx, service, slot=task.slot, has_to_wait=True, now=now)
-    successor.moves_from = task.id
-    successor.moves_to = node_id
-    successor.takes_place_of = task.id if why_no_overlap(tx.view, service.spec, task, Act.MOVE) else ""
-    tx.create(successor)
+    if not is_held_back(service):
+        replace(PlanContext(tx.view, service, now), task, pb.REPLACEMENT_CAUSE_REBALANCE, moves_to=node_id)(
+            tx
+        )
 
 
 @edit

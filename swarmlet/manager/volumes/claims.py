@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
-from swarmlet.manager.orchestrator.slot import force_replace
+from swarmlet.manager.orchestrator.replacement import force_replace
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.data.database_programs import runs_server

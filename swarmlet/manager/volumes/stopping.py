@@ -12,9 +12,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
-from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.slot import replace
-from swarmlet.manager.orchestrator.tasks import stop
+from swarmlet.manager.orchestrator.replacement import force_replace
 from swarmlet.manager.reconcile import Edit
 from swarmlet.rules.data.volumes import is_moving
 from swarmlet.store.store import Store
@@ -34,17 +32,8 @@ async def stop_users(
 
 def _suspend(view: Tables, task: pb.Task, now: datetime) -> Edit:
     """Returns an edit that stops the task, and creates its successor unless it is a one-off task."""
-    service = view.services.get(task.service_id)
-    if task.one_off or service is None:
-        return stop(task.id, now)
     # A move's outcome decides the node. The target was checked for the service as it is now, and that
     # revision has loaded the dump. After a backup, the same program continues on the same node.
     is_moved = any(map(is_moving, claims_of(view, task)))
-    return replace(
-        PlanContext(view, service, now),
-        task,
-        node_id="" if is_moved else task.node_id,
-        keep_revision=not is_moved,
-        keeps_room=True,
-        ignores_budget=True,
-    )
+    cause = pb.REPLACEMENT_CAUSE_VOLUME_MOVE if is_moved else pb.REPLACEMENT_CAUSE_BACKUP
+    return force_replace(view, task, now, cause)

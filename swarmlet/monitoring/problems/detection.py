@@ -178,18 +178,19 @@ def service_problem(
     rolling = ROLLING.get(update["state"])
     deploy_advice = _deploy_advice(service, health)
     data_advice = f"{_SILENT_ADVICE} {_RESTORE_ADVICE}" if service["hasBackup"] else _SILENT_ADVICE
-    stalled = {task for task in waits if rolling and now >= task.wait.stalled_at}
+    stalled = update["waits"] if rolling and 0 < update["overdue"] <= now else []
 
     def problem(severity: str, title: str, since: float, reason: str, remedy: str = "") -> Problem:
         reported = [reason] if reason else []
         if health.reason and health.reason not in reason:
             reported.append(health.reason)
         # Why a task has no node is its error, and so the reason already.
-        causes = (task for task in waits if task in stalled or not task.wait.is_routine)
+        causes = (task for task in waits if not task.wait.is_routine)
         unmentioned = (task for task in causes if task.wait.cause.removeprefix(NOT_READY) not in reason)
-        reported += [task.sentence for task in unmentioned if task.wait.hostname][:WAITS_MAX]
-        if budget["isStalled"]:
-            reported.append(f"{budget['reason']}.")
+        sentences = [task.sentence for task in unmentioned if task.wait.hostname][:WAITS_MAX]
+        sentences += (sentence for sentence in stalled if not health.reason or health.reason not in sentence)
+        sentences += [f"{budget['reason']}."] if budget["isStalled"] else []
+        reported += dict.fromkeys(sentences)
         undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""
         return Problem(
             severity,
@@ -251,7 +252,7 @@ def service_problem(
         title = f"The {rolling} of {name} is stalled" if rolling else f"A task of {name} cannot be stopped"
         remedy = f'To go on anyway, run "{budget["remedy"]}".' if budget["isStalled"] else ""
         # Storing the wait for a budget has changed the service.
-        since = min((task.wait.stalled_at for task in stalled), default=service["updated"])
+        since = update["overdue"] if stalled else service["updated"]
         update_problem = problem(WARNING, f"{title}, {count}", since, "", remedy)
         return replace(update_problem, cause_id=f"stalled {update['started']}", evidence=None)
     if service["undo"] and not update["failure"]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import assert_never
 
 from swarmlet.api import pb
@@ -87,6 +87,19 @@ class SecretsRotated:
 
 
 @dataclass(frozen=True)
+class RotationEnded:
+    """The tasks behind the canaries have the new secret data too."""
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """The update has begun to wait for something else. Without arguments, it has made progress."""
+
+    wait: pb.UpdateWait | None = None
+    stalled_for: timedelta = timedelta(0)
+
+
+@dataclass(frozen=True)
 class Rollback:
     """An automatic rollback, as the orchestrator has checked it against the cluster's state."""
 
@@ -139,6 +152,8 @@ Event = (
     | FirstBatchPassed
     | Held
     | SecretsRotated
+    | RotationEnded
+    | Waiting
     | TaskFailed
     | Completed
     | Verified
@@ -168,6 +183,11 @@ def transition(current: pb.Service, event: Event, now: datetime) -> pb.Service:
             _set_state(service, pb.UPDATE_STATE_HELD, message)
         case SecretsRotated(new_ids):
             _rotate_secrets(service, new_ids)
+        case RotationEnded():
+            service.gate.ClearField("rotated_secrets")
+            _set_wait(service, Waiting())
+        case Waiting():
+            _set_wait(service, event)
         case TaskFailed():
             _fail(service, event, now)
         case Completed():
@@ -464,6 +484,16 @@ def _reset_status(service: pb.Service, state: pb.UpdateState.ValueType, message:
 
 
 def _set_state(service: pb.Service, state: pb.UpdateState.ValueType, message: str) -> None:
-    """Sets the state and the message of the service's update status, and keeps its other fields."""
+    """Sets the state and the message of the service's update status, and ends its wait."""
     service.update_status.state = state
     service.update_status.message = message
+    _set_wait(service, Waiting())
+
+
+def _set_wait(service: pb.Service, event: Waiting) -> None:
+    status = service.update_status
+    status.stalled_ns = event.stalled_for // timedelta(microseconds=1) * 1000
+    if event.wait is None:
+        status.ClearField("wait")
+    else:
+        status.wait.CopyFrom(event.wait)

@@ -79,6 +79,14 @@ def test_a_history_check_fails_only_when_a_mutant_is_applied(mutant):
     assert sound.counts[f"check {check.replace(' ', '_')}"] > 0
 
 
+def test_a_history_counts_the_exemptions_that_its_checks_have_used():
+    plain = play(history_of(CREATE, release("ok"))).counts
+    failing = play(history_of(CREATE, release("crash"))).counts
+
+    assert not any(count for name, count in plain.items() if name.startswith("exemption"))
+    assert failing["exemption BAD_IMAGE"] > 0
+
+
 def test_the_recorded_steps_of_a_seed_replay_its_history():
     drawn = play(history_schedule(3))
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator import context, rollout, stand_ins
+from swarmlet.manager.orchestrator import context, rollout, services, stand_ins
 from swarmlet.manager.scheduler import predecessors, scheduler
 from swarmlet.placement.filters import FILTERS, Pipeline
 from tests.sim.harness.scenario import Scenario
@@ -103,7 +103,7 @@ def test_the_checker_detects_a_held_update_that_continues_by_itself(monkeypatch)
     async def hold_and_forget(stage, service_id):
         await update(stage, service_id)
         await stage.until(lambda: stage.service(service_id).update_status.state == pb.UPDATE_STATE_HELD)
-        monkeypatch.setattr(rollout, "_plan_canaries", rollout._advance)
+        monkeypatch.setattr(services, "canary_actions", rollout.batch_actions)
         await stage.update(service_id, replicas=4)
 
     assert "has gone on to" in violations(a_spec("web", 3, canary=1), hold_and_forget)

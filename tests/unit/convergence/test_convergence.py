@@ -338,22 +338,14 @@ def test_a_failed_task_that_is_not_replaced_ends_the_wait() -> None:
     assert "tried again" not in watched.text
 
 
-@pytest.mark.parametrize(
-    "message",
-    [
-        "web.1: No such image: busybox:1.99",
-        # As managers of the first release say it.
-        f"update paused due to failure or early termination of task {'bad'.ljust(25, '0')}",
-    ],
-)
-def test_a_paused_update_fails_with_one_cause_and_the_rollback_command(message: str) -> None:
+def test_a_paused_update_fails_with_one_cause_and_the_rollback_command() -> None:
     watched = Watched(version=6, revision=2)
     reason = "No such image: busybox:1.99"
     failed = task(1, pb.TASK_STATE_REJECTED, identifier="bad", revision=2, err=reason)
     other = task(2, pb.TASK_STATE_REJECTED, identifier="worse", revision=2, err="out of luck")
 
     with pytest.raises(NotConverged) as raised:
-        watched.see(failed, other, updating(pb.UPDATE_STATE_PAUSED, message=message))
+        watched.see(failed, other, updating(pb.UPDATE_STATE_PAUSED, message=f"web.1: {reason}"))
 
     assert str(raised.value) == (
         "web.1: No such image: busybox:1.99. The update is paused: "

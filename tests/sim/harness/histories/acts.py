@@ -26,7 +26,10 @@ from tests.sim.harness.histories.settings import (
 
 LABELLED = "node.labels.zone==a"
 CONSTRAINTS = (LABELLED, "node.hostname!=w1")
+BAD_BEGINNINGS = {f"{quality}_at_first": quality for quality in ("crash", "badstart", "sick")}
+"""The choices that make the first revision of `web` a bad one."""
 EXTRAS = (
+    *BAD_BEGINNINGS,
     "constraint",
     "port",
     "secret",
@@ -134,9 +137,13 @@ async def create(operator: HistoryOperator, tool: str, replicas: int) -> None:
         # The simulation has no router that could start.
         await operator.prepare("swarm update --router-constraint-add node.hostname==none")
     traits = frozenset(name for name in choices & TRAITS.keys() if TRAITS[name].flags or tool != "service")
-    web = Settings(operator.build(GOOD), secret=operator.secret, traits=traits)
+    web = Settings("", secret=operator.secret, traits=traits)
+    chosen = (
+        bad for name, bad in BAD_BEGINNINGS.items() if name in choices and (bad in BAD or not web.is_job)
+    )
     web = operator.files["web"] = replace(
         web,
+        image=operator.build(next(chosen, GOOD)),
         replicas=0 if web.is_global else replicas,
         constraints=(LABELLED,) * ("constraint" in choices),
         has_port="port" in choices and not web.is_job,
@@ -513,6 +520,16 @@ async def lose_node(operator: HistoryOperator, node: str) -> None:
     operator.world.crash(node, power=True)
 
 
+@act(
+    lambda operator: (
+        _exists(operator) and len(operator.world.managers()) == 3 and not operator.record.before.lost
+    )
+)
+async def lose_leader(operator: HistoryOperator) -> None:
+    await lose_node(operator, operator.world.leader().address)
+    await operator.world.until(lambda: operator.world.leader() is not None, WAIT_SECONDS)
+
+
 @act(lambda operator: operator.record.before.lost)
 async def return_node(operator: HistoryOperator) -> None:
     operator.note("the lost node returns")
@@ -526,7 +543,7 @@ async def end_container(operator: HistoryOperator, exit_code: int) -> None:
     operator.world.hosts[container.node].engine.end_task(container.task.id, exit_code)
 
 
-@act(_is_server)
+@act(lambda operator: _is_server(operator) and "m0" not in operator.record.before.lost)
 async def toggle_host_program(operator: HistoryOperator) -> None:
     proxy = operator.world.hosts["m0"].daemon.proxy
     proxy.blocked_port = 0 if proxy.blocked_port else PORT

@@ -4,6 +4,7 @@ The past must not matter, so the expected status, replicas and dip follow from s
 Only the aims of rollbacks come from `past`.
 
 A check yields a verdict for each case that it applies to: whether the promise was kept, and the details.
+Where it asks for less, it names an entry of `exemptions`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from tests.sim.harness.histories.exemptions import Exempt
 from tests.sim.harness.histories.operator import WAIT_SECONDS
 from tests.sim.harness.histories.records import Record, Service, Snapshot
 from tests.sim.harness.histories.settings import MIGRATION, UPDATE_DELAY_SECONDS, Settings, is_good
@@ -46,8 +48,17 @@ def _describe(key: str, service: Service) -> str:
     return f"{key} is {service.settings}, {service.state}, and runs {service.running}"
 
 
-def _is_sound(service: Service) -> bool:
-    return service.is_settled and is_good(service.settings.image)
+def _can_converge(record: Record, service: Service, settings: Settings) -> bool:
+    """Whether all containers of the service can have these settings by the end of the act."""
+    return not record.exempts_any(
+        {
+            Exempt.PAUSED_UPDATE: service.is_paused,
+            Exempt.HELD_CANARIES: service.state == "held",
+            Exempt.BAD_IMAGE: not is_good(settings.image),
+            Exempt.NO_ROOM: not record.after.has_room(settings),
+            Exempt.BUDGET: service.is_rolling,
+        }
+    )
 
 
 def _shares_secret(service: Service) -> bool:
@@ -60,22 +71,22 @@ def _budget_may_wait(snapshot: Snapshot, service: Service) -> bool:
     return service.settings.has("budget", "no_outage") and is_short
 
 
-def _runs_its_settings(snapshot: Snapshot, service: Service) -> bool:
-    """Whether no container is outdated. A global service cannot replace those on paused nodes."""
+def _runs_its_settings(record: Record, snapshot: Snapshot, service: Service) -> bool:
     settings = service.settings
     return all(
         (container.image, container.secret) == (settings.image, settings.secret)
         for container in service.running
         if not container.was_stopped
-        if not settings.is_global or container.node in snapshot.eligible(settings)
+        if not record.exempts(
+            Exempt.PAUSED_NODE, settings.is_global and container.node not in snapshot.eligible(settings)
+        )
     )
 
 
 def _replicas_min(record: Record, snapshot: Snapshot, key: str) -> int:
     service = snapshot.services[key]
     settings = service.settings
-    if service.state == "held":
-        # All but the canaries have the last good revision, with its constraints.
+    if record.exempts(Exempt.HELD_CANARIES, service.state == "held"):
         added = [rule for name, rules in record.kept[key] if name == "constraints" for rule in rules]
         settings = replace(
             settings, constraints=(*settings.constraints, *record.good[key].constraints, *added)
@@ -91,10 +102,16 @@ def replicas_are_those_of_a_new_service(record: Record) -> Verdicts:
     after = record.after
     for key, service in _servers(after):
         settings = service.settings
-        if service.is_paused or not is_good(settings.image) or not record.has_worked(key):
+        if record.exempts_any(
+            {
+                Exempt.PAUSED_UPDATE: service.is_paused,
+                Exempt.BAD_IMAGE: not is_good(settings.image),
+                Exempt.NEVER_WORKED: not record.has_worked(key),
+            }
+        ):
             continue
-        # Without restarts, a replica that is drained or fails to start is gone for good.
-        least = 0 if settings.may_give_up else _replicas_min(record, after, key)
+        gives_up = record.exempts(Exempt.GIVES_UP, settings.may_give_up)
+        least = 0 if gives_up else _replicas_min(record, after, key)
         most = len(after.nodes) if settings.is_global else settings.replicas
         yield least <= len(service.running) <= most, _describe(key, service)
 
@@ -102,8 +119,8 @@ def replicas_are_those_of_a_new_service(record: Record) -> Verdicts:
 @awaited
 def containers_have_the_settings_of_their_service(record: Record) -> Verdicts:
     for key, service in _servers(record.after):
-        if _is_sound(service) and record.after.has_room(service.settings):
-            yield _runs_its_settings(record.after, service), _describe(key, service)
+        if _can_converge(record, service, service.settings):
+            yield _runs_its_settings(record, record.after, service), _describe(key, service)
         elif (
             service.state == "held"
             and record.kind == "rotate"
@@ -118,23 +135,25 @@ def containers_have_the_settings_of_their_service(record: Record) -> Verdicts:
 def containers_are_on_allowed_nodes(record: Record) -> Verdicts:
     after = record.after
     for key, service in _servers(after):
-        if _budget_may_wait(after, service):
+        if record.exempts(Exempt.BUDGET, _budget_may_wait(after, service)):
             continue
         # An unfinished update has not brought its own constraints to all containers yet.
         rules = set(service.settings.constraints)
         if not service.is_settled and key in record.good:
             rules &= set(record.good[key].constraints)
         settings = replace(service.settings, constraints=tuple(rules))
-        can_move = _is_sound(service) and after.has_room(settings)
-        new = [] if record.is_disturbed else record.started(service)
+        can_move = _can_converge(record, service, settings)
+        new = [] if record.exempts(Exempt.DISTURBED, record.is_disturbed) else record.started(service)
         judged = [container for container in service.running if can_move or container in new]
         # A paused node keeps its containers when its labels change, so only an added rule moves them.
         old_rules = record.before.services.get(key, service).settings.constraints
         added = replace(settings, constraints=tuple(rules.difference(old_rules)))
-        is_allowed = all(
-            after.allows(run.node, added if after.is_paused(run.node) and run not in new else settings)
+        kept = [
+            run
             for run in judged
-        )
+            if record.exempts(Exempt.PAUSED_NODE, after.is_paused(run.node) and run not in new)
+        ]
+        is_allowed = all(after.allows(run.node, added if run in kept else settings) for run in judged)
         yield is_allowed, _describe(key, service)
 
 
@@ -147,10 +166,10 @@ def dip_is_no_deeper_than_for_a_new_service(record: Record) -> Verdicts:
 
 @check
 def command_without_an_obstacle_succeeds(record: Record) -> Verdicts:
-    if not record.kind or record.is_disturbed:
+    if not record.kind or record.exempts(Exempt.DISTURBED, record.is_disturbed):
         return
     is_refused = all(old.revision == new.revision for _, old, new in record.lasting())
-    if record.is_rollback and is_refused and record.may_be_refused:
+    if record.exempts(Exempt.REFUSED_ROLLBACK, record.is_rollback and is_refused and record.may_be_refused):
         return
     if not any(_has_obstacle(record, key) for key in record.aims):
         yield not record.status, record.kind
@@ -165,7 +184,8 @@ def other_services_are_left_alone(record: Record) -> Verdicts:
         if new is None:
             yield False, f"{key} is gone"
         elif old.is_settled:
-            may_move = not record.kind or record.is_disturbed or old.settings.is_job
+            is_disturbed = record.exempts(Exempt.DISTURBED, record.is_disturbed)
+            may_move = not record.kind or is_disturbed or old.settings.is_job
             is_kept = may_move or set(old.serving) <= set(new.serving)
             allowed = [old.settings]
             if key == MIGRATION and key in record.undone and not old.has_completed:
@@ -181,22 +201,28 @@ def _has_obstacle(record: Record, key: str) -> bool:
     if old and aims:
         is_replaced = all(aim.image != old.settings.image for aim in aims)
         has_gaps = old.settings.may_give_up and len(old.serving) < before.placeable(old.settings)
-        is_broken = ((old.is_paused or has_gaps) and not is_replaced) or (has_gaps and record.is_rollback)
-        is_broken |= record.holds_broken_replicas(key, old) and not is_replaced and record.kind != "promote"
-        if is_broken or _budget_may_wait(before, old):
+        holds_broken = record.holds_broken_replicas(key, old) and record.kind != "promote"
+        if record.exempts_any(
+            {
+                Exempt.PAUSED_UPDATE: old.is_paused and not is_replaced,
+                Exempt.GIVES_UP: has_gaps and (record.is_rollback or not is_replaced),
+                Exempt.NEVER_WORKED: holds_broken and not is_replaced,
+                Exempt.BUDGET: _budget_may_wait(before, old),
+            }
+        ):
             return True
     # A node that is lost during the act does not count, unless it may still run a migration.
-    if record.after.lost and any(aim.has("pre_start") for aim in aims):
-        return True
     after = replace(record.after, lost=before.lost)
-    return (
-        record.has_outage
-        or record.lacks_dependency(key)
-        or any(
-            not (is_good(aim.image) and before.has_room(aim) and after.has_room(aim))
-            or (aim.has_port and (before.is_port_blocked or before.has_rival))
-            for aim in aims
-        )
+    is_port_taken = before.is_port_blocked or before.has_rival
+    return record.exempts_any(
+        {
+            Exempt.LOST_NODE: record.after.lost and any(aim.has("pre_start") for aim in aims),
+            Exempt.OUTAGE: record.has_outage,
+            Exempt.MISSING_DEPENDENCY: record.lacks_dependency(key),
+            Exempt.BAD_IMAGE: not all(is_good(aim.image) for aim in aims),
+            Exempt.NO_ROOM: not all(before.has_room(aim) and after.has_room(aim) for aim in aims),
+            Exempt.PORT_TAKEN: is_port_taken and any(aim.has_port for aim in aims),
+        }
     )
 
 
@@ -214,19 +240,27 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     fewest = min(sum(container.runs_at(time) for container in good) for time in times)
     versions = [old.settings, new.settings, *record.aims.get(key, ())]
     wanted = min(snapshot.placeable(settings) for snapshot in (before, after) for settings in versions)
-    may_have_gaps = old.settings.may_give_up or old.settings.has("on_failure") or old.settings.is_global
     # Only a budget lets a replica that has to leave its node wait for the broken one of a paused update.
-    may_have_gaps |= old.is_paused and not record.kind and not old.settings.has("budget", "no_outage")
-    if may_have_gaps or _replaces_lone_canaries(record, key, old):
+    leaves_at_once = not record.kind and not old.settings.has("budget", "no_outage")
+    if record.exempts_any(
+        {
+            Exempt.GIVES_UP: old.settings.may_give_up or old.settings.has("on_failure"),
+            Exempt.PAUSED_NODE: old.settings.is_global,
+            Exempt.PAUSED_UPDATE: old.is_paused and leaves_at_once,
+            Exempt.NEVER_WORKED: _replaces_lone_canaries(record, key, old),
+        }
+    ):
         wanted = min(wanted, len(old.serving))
     staying = old.serving
-    if old.settings.has("slot_in_hostname"):
-        # Scaling down removes the highest slots, whichever of them serve.
+    is_scaled_down = any(settings.replicas < old.settings.replicas for settings in versions)
+    if record.exempts(Exempt.HIGHEST_SLOTS, is_scaled_down and old.settings.has("slot_in_hostname")):
         staying = [run for run in staying if all(run.slot <= settings.replicas for settings in versions)]
-    if old.is_paused and not is_good(record.good[key].image) and record.good[key].image != old.settings.image:
+    falls_back_badly = not is_good(record.good[key].image) and record.good[key].image != old.settings.image
+    if record.exempts(Exempt.NEVER_WORKED, old.is_paused and falls_back_badly):
         # Scaling down keeps the last good revision, even a bad release that has passed for one.
         staying = staying[max(0, old.settings.replicas - new.settings.replicas) :]
-    if old.settings.is_global and old.is_settled and not is_good(old.settings.image):
+    has_passed = old.is_settled and not is_good(old.settings.image)
+    if record.exempts(Exempt.PASSES_FOR_GOOD, old.settings.is_global and has_passed):
         # A node that was paused gets the bad release that has passed on the others.
         resumed = after.eligible(old.settings) - before.eligible(old.settings)
         staying = [run for run in staying if run.node not in resumed]
@@ -267,15 +301,25 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     misplaced = sum(not record.after.allows(container.node, placed) for container in old.serving) - drained
     # A container that crashes later has replaced its predecessor in either order.
     crashes = any(aim.quality in ("crash", "oom", "sick") for aim in record.aims.get(key, [settings]))
-    stops_first = crashes or not overlaps
+    stops_first = not overlaps or record.exempts(Exempt.PASSES_FOR_GOOD, crashes)
     stops = max(settings.batch(is_rollback=kind) for kind in is_rollback) * (is_updated and stops_first)
     stops += misplaced * (stops_first or settings.has("no_restart"))
     is_interchangeable = settings.replicas > 1 and not settings.has("slot_in_hostname")
-    moves_first = (overlaps or is_interchangeable) and not (settings.has("no_restart") or record.is_disturbed)
     # The failing replica of a paused update takes up a node too, and so does a bad canary.
     has_bad_replica = old.is_paused or (old.state == "held" and not is_good(settings.image))
     is_full = has_bad_replica and settings.has("one_per_node") and not record.after.has_room(settings)
-    return stops + (0 if moves_first and not is_full else drained)
+    moves_first = (
+        drained
+        and (overlaps or is_interchangeable)
+        and not record.exempts_any(
+            {
+                Exempt.GIVES_UP: settings.has("no_restart"),
+                Exempt.DISTURBED: record.is_disturbed,
+                Exempt.NO_ROOM: is_full,
+            }
+        )
+    )
+    return stops + (0 if moves_first else drained)
 
 
 # ---- status 0 means that the aim is reached
@@ -294,22 +338,38 @@ def success_means_the_wanted_settings(record: Record) -> Verdicts:
 def success_means_the_wanted_containers(record: Record) -> Verdicts:
     now = record.at_exit
     for key, service in _servers(now) if record.has_succeeded else ():
-        if key not in record.aims or (service.is_paused and (record.kind == "scale" or record.accepts_pause)):
+        if key not in record.aims:
             continue
         settings = service.settings
         has_failures = record.has_outage or record.is_disturbed or not now.has_room(settings)
-        if record.may_pass(key, settings) or (settings.has("tolerant") and has_failures):
+        if record.exempts_any(
+            {
+                Exempt.PAUSED_UPDATE: service.is_paused and (record.kind == "scale" or record.accepts_pause),
+                Exempt.PASSES_FOR_GOOD: record.may_pass(key, settings),
+                Exempt.TOLERANT: settings.has("tolerant") and has_failures,
+            }
+        ):
             continue
         if service.state == "held":
-            is_reached = is_good(settings.image) or not now.placeable(settings)
+            is_reached = is_good(settings.image) or record.exempts(
+                Exempt.NO_ROOM, not now.placeable(settings)
+            )
         else:
-            failing = (run for run in service.running if run not in service.serving)
-            are_on_paused_nodes = all(settings.is_global and now.is_paused(run.node) for run in failing)
-            is_reached = _runs_its_settings(now, service) and are_on_paused_nodes
-        awaits_lost_node = now.lost and settings.has("slot_in_hostname")
-        if record.has_worked(key) and not (record.is_disturbed or settings.may_give_up or awaits_lost_node):
+            is_reached = _runs_its_settings(record, now, service) and all(
+                record.exempts(Exempt.PAUSED_NODE, settings.is_global and now.is_paused(run.node))
+                for run in service.running
+                if run not in service.serving
+            )
+        if not record.exempts_any(
+            {
+                Exempt.NEVER_WORKED: not record.has_worked(key),
+                Exempt.DISTURBED: record.is_disturbed,
+                Exempt.GIVES_UP: settings.may_give_up,
+                Exempt.LOST_NODE: now.lost and settings.has("slot_in_hostname"),
+            }
+        ):
             replicas_min = _replicas_min(record, now, key)
-            if service.state == "held" and not record.started(service):
+            if record.exempts(Exempt.HELD_CANARIES, service.state == "held" and not record.started(service)):
                 # The canaries needed no new containers, and the wait ends before added replicas start.
                 replicas_min = min(replicas_min, len(record.before.services[key].running))
             is_reached &= len(service.running) >= replicas_min
@@ -326,10 +386,14 @@ def overtaken_release_fails(record: Record) -> Verdicts:
 
 @check
 def success_of_a_restart_means_a_new_container(record: Record) -> Verdicts:
-    if record.has_succeeded and record.kind == "restart" and not record.is_disturbed:
+    if record.has_succeeded and record.kind == "restart":
         for key, service in _servers(record.at_exit):
-            is_cancellation = key in record.before.services and record.before.services[key].is_undoing_restart
-            if key in record.aims and record.at_exit.placeable(service.settings) and not is_cancellation:
+            if key in record.aims and not record.exempts_any(
+                {
+                    Exempt.DISTURBED: record.is_disturbed,
+                    Exempt.NO_ROOM: not record.at_exit.placeable(service.settings),
+                }
+            ):
                 yield bool(record.started(service)), _describe(key, service)
 
 
@@ -337,12 +401,8 @@ def success_of_a_restart_means_a_new_container(record: Record) -> Verdicts:
 def success_means_completed_jobs(record: Record) -> Verdicts:
     for key, service in record.at_exit.services.items() if record.has_succeeded else ():
         has_work = key == MIGRATION or record.at_exit.placeable(service.settings)
-        if (
-            key in record.aims
-            and service.settings.has("job", "global_job")
-            and has_work
-            and record.kind != "rotate"
-        ):
+        is_run = key in record.aims and service.settings.has("job", "global_job") and record.kind != "rotate"
+        if is_run and not record.exempts(Exempt.NO_ROOM, not has_work):
             yield service.has_completed, _describe(key, service)
 
 
@@ -364,7 +424,13 @@ def bad_release_costs_one_batch(record: Record) -> Verdicts:
         is_unwatched = record.is_rollback and old.state in ("none", "completed")
         is_late = is_unwatched and new.settings.quality in ("crash", "oom", "sick", "exit0")
         may_pass = any(record.may_pass(key, aim) for aim in record.aims.get(key, ()))
-        if _is_bad_release(record, key) and not (is_late or may_pass or old.settings.has("tolerant")):
+        if _is_bad_release(record, key) and not record.exempts_any(
+            {
+                Exempt.UNWATCHED_ROLLBACK: is_late,
+                Exempt.PASSES_FOR_GOOD: may_pass,
+                Exempt.TOLERANT: old.settings.has("tolerant"),
+            }
+        ):
             yield from _judge_dip(record, key, old, new)
 
 
@@ -375,15 +441,10 @@ def bad_release_leaves_a_renamed_route_served(record: Record) -> Verdicts:
 
     removed = [service for key, service in record.before.services.items() if record.aims.get(key) == []]
     is_renamed = record.kind == "deploy" and any(service.serving for service in removed)
-    # A published port has one owner, so the old service has to go first.
     needs_port = any(aim.has_port for aims in record.aims.values() for aim in aims)
-    if (
-        is_renamed
-        and not needs_port
-        and record.status
-        and not record.is_disturbed
-        and is_served(record.before)
-    ):
+    if not (is_renamed and record.status and is_served(record.before)):
+        return
+    if not record.exempts_any({Exempt.ONE_OWNER_PER_PORT: needs_port, Exempt.DISTURBED: record.is_disturbed}):
         yield is_served(record.after), "no service of the route has a good replica"
 
 
@@ -410,7 +471,8 @@ def failed_migration_holds_back_its_dependents(record: Record) -> Verdicts:
 @check
 def rollback_reaches_its_target_or_is_refused(record: Record) -> Verdicts:
     for key, old, new in record.lasting() if record.is_rollback else ():
-        if key not in record.aims or (record.status and old.settings == new.settings):
+        is_refused = record.status and old.settings == new.settings
+        if key not in record.aims or record.exempts(Exempt.REFUSED_ROLLBACK, is_refused):
             continue
         found, targets = new.settings, record.aims[key]
         if record.kind != "rollback_to":
@@ -420,14 +482,14 @@ def rollback_reaches_its_target_or_is_refused(record: Record) -> Verdicts:
 
 @check
 def rollback_ends_the_retries_of_a_failed_migration(record: Record) -> Verdicts:
-    """A migration whose attempt is under way continues, and a global one cannot be scaled to 0."""
     for key, old, new in record.lasting() if record.has_succeeded else ():
-        if key != MIGRATION or key not in record.undone or old.settings.is_global:
+        if key != MIGRATION or key not in record.undone:
             continue
         has_failed = any(run.exit_code and run.image == old.settings.image for run in old.containers)
         attempts = record.started(new)
         is_starting = any(run.started_at < record.before.time + START_SECONDS for run in attempts)
-        if has_failed and not (old.running or is_starting):
+        may_go_on = old.running or is_starting or old.settings.is_global
+        if has_failed and not record.exempts(Exempt.RUNNING_MIGRATION, may_go_on):
             yield not attempts, f"{attempts}"
 
 
@@ -450,7 +512,7 @@ def command_ends_within_its_timeout(record: Record) -> Verdicts:
         ]
         seconds = record.at_exit.time - max([record.before.time, *starts])
         limit = (
-            WAIT_SECONDS * (max(1, len(record.aims)) + record.is_disturbed)
+            WAIT_SECONDS * (max(1, len(record.aims)) + record.exempts(Exempt.DISTURBED, record.is_disturbed))
             + NO_NODE_SECONDS
             + UPDATE_DELAY_SECONDS
         )
@@ -462,7 +524,7 @@ def command_ends_when_nothing_can_still_happen(record: Record) -> Verdicts:
     """It may wait for a node, for a budget, and for the delay between two batches."""
     now = record.at_exit
     services = [now.services[key] for key in record.aims if key in now.services]
-    if services and not any(may_stall(now, service) for service in services):
+    if services and not any(_may_wait(record, now, service) for service in services):
         has_delay = any(service.settings.has("delay", "rollback_delay") for service in services)
         seconds = min(now.time - record.before.time, *(service.idle_seconds for service in services))
         yield seconds <= IDLE_SECONDS + UPDATE_DELAY_SECONDS * has_delay, f"{seconds:.0f} s for nothing"
@@ -471,12 +533,17 @@ def command_ends_when_nothing_can_still_happen(record: Record) -> Verdicts:
 @awaited
 def update_comes_to_an_end(record: Record) -> Verdicts:
     for key, service in record.after.services.items():
-        yield not service.is_rolling or may_stall(record.after, service), _describe(key, service)
+        yield not service.is_rolling or _may_wait(record, record.after, service), _describe(key, service)
 
 
-def may_stall(snapshot: Snapshot, service: Service) -> bool:
+def _may_wait(record: Record, snapshot: Snapshot, service: Service) -> bool:
     """Whether an update may wait for a node or for its budget."""
-    return not snapshot.has_room(service.settings) or _budget_may_wait(snapshot, service)
+    return record.exempts_any(
+        {
+            Exempt.NO_ROOM: not snapshot.has_room(service.settings),
+            Exempt.BUDGET: _budget_may_wait(snapshot, service),
+        }
+    )
 
 
 @check
@@ -486,7 +553,9 @@ def finished_replica_does_not_run_again(record: Record) -> Verdicts:
             for slot in old.finished_slots(record.after.time):
                 runs = [run for run in old.containers if run.slot == slot]
                 is_due = old.state == "rollback_completed" and not record.before.has_room(old.settings)
-                if is_due or all(run.image != old.settings.image for run in runs):
+                if record.exempts(
+                    Exempt.NO_ROOM, is_due or all(run.image != old.settings.image for run in runs)
+                ):
                     continue  # The task of the last release or rollback has waited for a node until now.
                 ended_at = max(run.ended_at for run in runs)
                 again = [run for run in record.started(new) if run.slot == slot and run.started_at > ended_at]
@@ -506,7 +575,9 @@ def completed_work_does_not_run_again(record: Record) -> Verdicts:
         if new.settings.has("job", "global_job") and (is_unchanged or record.kind == "rotate"):
             latest = [run for run in old.containers if run.task.job_iteration.index == old.job_iteration]
             done = {run.slot for run in latest if run.has_completed}
-            if old.has_completed and record.before.has_room(old.settings):
+            if old.has_completed and not record.exempts(
+                Exempt.NO_ROOM, not record.before.has_room(old.settings)
+            ):
                 again = [run for run in record.started(new) if run.slot in done]
                 yield not again, f"{again}"
 
@@ -514,11 +585,15 @@ def completed_work_does_not_run_again(record: Record) -> Verdicts:
 @check
 def scheduled_job_runs_only_when_it_is_due(record: Record) -> Verdicts:
     """It is due at every full minute. Tasks come later if they replace others, or if their run goes on."""
-    for key, old, new in record.lasting() if record.kind and not record.is_disturbed else ():
-        if not (new.settings.has("cron") and is_good(old.settings.image) and is_good(new.settings.image)):
+    for key, old, new in record.lasting() if record.kind else ():
+        if not new.settings.has("cron") or record.exempts_any(
+            {
+                Exempt.DISTURBED: record.is_disturbed,
+                Exempt.BAD_IMAGE: not (is_good(old.settings.image) and is_good(new.settings.image)),
+                Exempt.NO_ROOM: not record.before.has_room(old.settings),
+            }
+        ):
             continue
-        if not record.before.has_room(old.settings):
-            continue  # A run that was due has waited for a node.
         for container in record.started(new):
             second = container.task.created_at.seconds % 60
             earlier = (other for other in new.containers if other.started_at < container.started_at - 1)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from tests.sim.harness.histories.containers import Container
+from tests.sim.harness.histories.exemptions import Exempt
 from tests.sim.harness.histories.operator import STACK, HistoryOperator
 from tests.sim.harness.histories.settings import MIGRATION
 from tests.sim.harness.world.lookups import Resolver
@@ -21,15 +22,20 @@ LEADS_TO_REPLICA, STAYS_IN_STACK = NAME_CHECKS = ("name_leads_to_a_ready_replica
 
 async def watch_names(operator: HistoryOperator, judge: Judge) -> None:
     """Lets every container of the project look up its services whenever something has changed."""
-    world, seen = operator.world, None
+    world, seen, led_since = operator.world, None, 0.0
     resolvers: dict[Container, Resolver] = {}
     while True:
         await asyncio.sleep(POLL_SECONDS)
+        daemons = [host.daemon for host in world.hosts.values() if host.daemon]
+        is_led = world.leader() and all(daemon.agent and daemon.agent.is_connected for daemon in daemons)
+        led_since = led_since if is_led else world.time()
+        if operator.record.exempts(Exempt.NO_LEADER, world.time() < led_since + PROPAGATION_SECONDS):
+            continue
         running = [container for container in operator.containers() if container.exit_code is None]
         known = [
             container for container in running if container.started_at < world.time() - PROPAGATION_SECONDS
         ]
-        tables = [host.daemon.proxy.table for host in world.hosts.values() if host.daemon]
+        tables = [daemon.proxy.table for daemon in daemons]
         if seen == (known, tables):
             continue
         seen = known, tables

@@ -199,7 +199,6 @@ class HistoryOperator(Operator):
             [container for container in own if container.task.one_off],
             [container for container in containers if container.exit_code is None],
             service.job_status.job_iteration.index,
-            service.spec.task_template.force_update,
             self._idle_seconds(service, is_work=settings.is_job),
         )
 

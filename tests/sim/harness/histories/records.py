@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from tests.sim.harness.checks.task_facts import meets
 from tests.sim.harness.histories.containers import Container
+from tests.sim.harness.histories.exemptions import Exempt
 from tests.sim.harness.histories.settings import MIGRATION, SEED, Settings, is_good
 
 
@@ -23,7 +25,6 @@ class Service:
     steps: list[Container]
     running: list[Container]
     job_iteration: int
-    force_update: int
     idle_seconds: float
     """For how long `service ps` has shown no change, and no task that is about to start, stop or complete."""
 
@@ -42,12 +43,6 @@ class Service:
     @property
     def is_rolling(self) -> bool:
         return self.state in ("updating", "rollback_started")
-
-    @property
-    def is_undoing_restart(self) -> bool:
-        """Whether containers still run from a restart that is being rolled back."""
-        counts = (container.task.spec.force_update for container in self.running)
-        return not self.is_settled and any(count > self.force_update for count in counts)
 
     @property
     def has_completed(self) -> bool:
@@ -141,6 +136,17 @@ class Record:
     has_outage: bool = False
     is_disturbed: bool = False
     """Whether something else happened while the command ran."""
+    exemptions: Counter[Exempt] = field(default_factory=Counter)
+    """How often the checks of this act have used each."""
+
+    def exempts(self, exemption: Exempt, applies: object) -> bool:
+        """Returns whether the exemption applies, and counts it if so."""
+        self.exemptions[exemption] += bool(applies)
+        return bool(applies)
+
+    def exempts_any(self, cases: dict[Exempt, object]) -> bool:
+        """Returns whether one of the exemptions applies, and counts the first that does."""
+        return any(self.exempts(exemption, applies) for exemption, applies in cases.items())
 
     @property
     def has_succeeded(self) -> bool:

@@ -14,7 +14,7 @@ from swarmlet.compose import convert
 from swarmlet.control.operations import runs
 from swarmlet.control.resources import revisions, secrets_configs, services
 from swarmlet.convergence.convergence import Convergence
-from swarmlet.manager.orchestrator import first_batch, slot
+from swarmlet.manager.orchestrator import rollout, slot
 from swarmlet.manager.preview.losses import writers
 from swarmlet.manager.volumes import mover as volume_mover
 from swarmlet.stack import deployment, preview, rollback
@@ -62,11 +62,11 @@ def one_off_tasks_that_may_be_second_writers() -> object:
 
 
 def drains_that_stop_tasks_at_once() -> object:
-    return mock.patch.object(slot, "handover_of", lambda *_: slot.Handover.AT_ONCE)
+    return mock.patch.object(slot, "_leave", lambda context, old, _: slot.ask_to_stop(context, old, ""))
 
 
 def updates_that_do_not_watch_their_first_batch() -> object:
-    return mock.patch.object(first_batch, "has_passed", lambda *_: True)
+    return mock.patch.object(rollout, "_waits_to_pass", lambda *_: [])
 
 
 def rollbacks_to_the_first_revision() -> object:

@@ -24,9 +24,10 @@ from swarmlet.api import pb
 from swarmlet.manager.dispatcher import liveness
 from swarmlet.node.manager import membership
 from tests.command_modules import COMMAND_MODULES
-from tests.sim.harness.histories.acts import ACTS
+from tests.sim.harness.histories.acts import ACTS, BAD_BEGINNINGS
 from tests.sim.harness.histories.checks import AWAITED, CHECKS
 from tests.sim.harness.histories.containers import RecordingEngine, sockets_of
+from tests.sim.harness.histories.exemptions import Exempt
 from tests.sim.harness.histories.names import NAME_CHECKS, watch_names
 from tests.sim.harness.histories.operator import HistoryOperator
 from tests.sim.harness.histories.settings import OF_ROLLBACKS
@@ -43,7 +44,8 @@ REVISIONS = 2
 QUIET_SECONDS = 9.0
 """Longer than a restart takes, so that one which should not happen is seen."""
 STALL_SECONDS = 70.0
-SETTLE_SECONDS = 400.0
+SETTLE_SECONDS = 1000.0
+"""Longer than an update may stall before it pauses."""
 
 
 class Topic(NamedTuple):
@@ -67,6 +69,10 @@ TOPICS = {
     "exits": Topic("end_container start_exited", "on_failure no_restart attempts backoff"),
     "bad servers": Topic("release redeploy", "listens port port on_failure tolerant monitor"),
     "budgets": Topic("rollback scale", "no_outage no_outage budget"),
+    "drains without outage": Topic(
+        "deactivate_node activate_node rollback", "no_outage " * 4, "deactivate_node"
+    ),
+    "bad beginnings": Topic("rollback restart scale resume", " ".join(BAD_BEGINNINGS)),
     "work": Topic(
         "redeploy label_service rollback deactivate_node activate_node", "periodic one_shot no_restart"
     ),
@@ -108,17 +114,21 @@ _SHARES = {
 """How often a setting is chosen whatever the topics are."""
 _ROLLOUTS = ("release", "restart", "rollback", "rollback_to", "rollback_stack", "promote", "toggle_port")
 """The acts during which others may happen."""
-_WITHOUT_COMMAND = ("lose_node", "outage")
+_WITHOUT_COMMAND = ("lose_node", "lose_leader", "outage")
+_LOST_LEADERS = Topic("lose_leader return_node return_node", meanwhile="lose_leader lose_leader")
+"""The further topic of each history with three managers."""
 
 
 def history_schedule(seed: int) -> Schedule:
-    world = {"managers": 1, "workers": 2, "heartbeat_seconds": 2.0, "election_seconds": 6.0}
+    managers = 3 if seed % 8 == 6 else 1
+    world = {"managers": managers, "workers": 2, "heartbeat_seconds": 2.0, "election_seconds": 6.0}
     return Schedule("history", seed, 1.0, world, (Step(0.0, "draw"),))
 
 
 def _draw(operator: HistoryOperator, rng: random.Random, seed: int) -> Iterator[tuple[str, dict]]:
     """Yields acts with their arguments. Each is carried out before the next is drawn."""
     topics = rng.sample(list((ROLLBACK_TOPICS if seed % 5 == 4 else TOPICS).values()), rng.choice([2, 2, 3]))
+    topics += [_LOST_LEADERS] * (len(operator.world.manager_names) > 1 and seed % 5 != 4)
     choices = [name for topic in topics for name in topic.choices.split() if rng.random() < 0.6]
     choices += [name for name, share in _SHARES.items() if rng.random() < share]
     for name in dict.fromkeys(choices):
@@ -176,6 +186,7 @@ class HistoryRun(DrawnRun):
         super().__init__(schedule)
         self.counts.update({f"act {name}": 0 for name in ACTS})
         self.counts.update({f"check {name}": 0 for name in (*(c.__name__ for c in CHECKS), *NAME_CHECKS)})
+        self.counts.update({f"exemption {exemption.name}": 0 for exemption in Exempt})
 
     def _classes(self) -> tuple[type, type]:
         return RecordingEngine, HistoryOperator
@@ -233,6 +244,7 @@ class HistoryRun(DrawnRun):
         for check in (*CHECKS, replicas_are_spread):
             for is_kept, details in check(record):
                 self._judge(check.__name__, is_kept, details)
+        self.counts.update({f"exemption {used.name}": count for used, count in record.exemptions.items()})
         operator.past.add(record)
         operator.begin_record()
 
@@ -256,7 +268,8 @@ class HistoryRun(DrawnRun):
                 seen, changed_at = state, now.time
             quiet_seconds = STALL_SECONDS if any(service.is_rolling for service in servers) else QUIET_SECONDS
             is_quiet = down == now.lost and now.time >= changed_at + quiet_seconds
-            if is_quiet and all(is_kept for check in AWAITED for is_kept, _ in check(record)):
+            trial = replace(record, exemptions=Counter())
+            if is_quiet and all(is_kept for check in AWAITED for is_kept, _ in check(trial)):
                 return
             await asyncio.sleep(QUIET_SECONDS / 3)
 

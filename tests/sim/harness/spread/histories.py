@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from tests.sim.harness.histories.exemptions import Exempt
 from tests.sim.harness.histories.records import Record
 from tests.sim.harness.spread.model import Layout, judge_spread
 
@@ -16,11 +17,12 @@ def replicas_are_spread(record: Record) -> Iterator[tuple[bool, str]]:
         states = [new] if old is None else [old, new]
         if settings.is_job or settings.is_global or not new.is_settled:
             continue
-        if settings.has("uploads"):
-            continue  # The replicas share their volume, and so its node.
+        if record.exempts(Exempt.SHARED_VOLUME, settings.has("uploads")):
+            continue
         if not all(len(state.serving) == state.settings.replicas for state in states):
             continue
-        if old and settings.has("slot_in_hostname") and settings.replicas < old.settings.replicas:
+        is_scaled_down = old and settings.replicas < old.settings.replicas
+        if record.exempts(Exempt.HIGHEST_SLOTS, is_scaled_down and settings.has("slot_in_hostname")):
             continue
         layout = Layout(dict.fromkeys(record.after.eligible(settings), math.inf))
         yield from judge_spread(layout, old.serving if old else [], new.serving)

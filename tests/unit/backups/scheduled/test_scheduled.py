@@ -19,7 +19,7 @@ from swarmlet.backups.scheduled.runner import REHEARSAL_PERIOD, RETRY_DELAY, Bac
 from swarmlet.backups.state import editing_status
 from swarmlet.control.agents import TransientError
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.manager.orchestrator.replacement import replace
 from swarmlet.monitoring.view_model import ViewModel
 from swarmlet.rules.data.backup_coverage import unsaved_volumes
 from swarmlet.rules.data.volumes import VolumeKey
@@ -119,7 +119,7 @@ def stop_for(cluster, seconds):
     cluster.commit(hold)
     (task,) = cluster.running("db")
     context = PlanContext(cluster.view, cluster.service("db"), cluster.now)
-    cluster.commit(replace(context, task, keep_revision=True, node_id=task.node_id))
+    cluster.commit(replace(context, task, pb.REPLACEMENT_CAUSE_BACKUP))
     return task.node_id
 
 

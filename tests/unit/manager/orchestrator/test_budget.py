@@ -6,6 +6,7 @@ tests/sim/stories/services/test_budget.py has whole scenarios.
 from __future__ import annotations
 
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -13,13 +14,16 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_running
+from swarmlet.manager.orchestrator import services
 from swarmlet.manager.orchestrator.budget import Budget, Missing, spend, until
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.slot import retire
+from swarmlet.manager.orchestrator.replacement import ask_to_stop, budget_wait, retire
 from swarmlet.manager.reconcile import ReconcilePlan
+from swarmlet.rules.tasks.slot_tasks import SlotTasks
 from swarmlet.store.transaction import Transaction
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.plans.rollout_state import RolloutState, new, old, remove_service, unplaced, web
+from tests.unit.manager.plans.slot_state import no_rollout
 from tests.unit.manager.plans.task_states import FAILED, SHUTDOWN, STARTING
 from tests.unit.manager.plans.times import at
 from tests.unit.manager.rollouts import SECOND
@@ -28,14 +32,24 @@ from tests.unit.manager.rollouts import SECOND
 def a_group(*stacks):
     """Returns a store with a service of one replica for each stack, and each one's edit that stops it."""
     budget = {"max_unavailable": 1, "group": "etcd"}
-    services = [
+    members = [
         a_service(f"e{number}", disruption_budget=budget, labels={STACK_LABEL: stack})
         for number, stack in enumerate(stacks)
     ]
-    tasks = [a_task(each, node_id="node", running_since=NOW - timedelta(hours=1)) for each in services]
-    store = make_store(a_node(id="node"), *services, *tasks)
-    contexts = (PlanContext(store.view, store.view.services.get(each.id), NOW) for each in services)
+    tasks = [a_task(each, node_id="node", running_since=NOW - timedelta(hours=1)) for each in members]
+    store = make_store(a_node(id="node"), *members, *tasks)
+    contexts = (PlanContext(store.view, store.view.services.get(each.id), NOW) for each in members)
     return store, [retire(context, task) for context, task in zip(contexts, tasks, strict=True)]
+
+
+def with_stops(context, tasks, plan):
+    """Plans slots that ask to stop these tasks."""
+    slots = [SlotTasks([task]) for task in tasks]
+    with (
+        mock.patch.object(services, "slot_actions", lambda _, slot: [ask_to_stop(context, slot.newest, "")]),
+        mock.patch.object(services, "rollout_actions", no_rollout),
+    ):
+        list(services.plan_slots(context, slots, plan))
 
 
 def count_running(store):
@@ -65,11 +79,10 @@ async def test_a_stop_that_was_counted_against_a_stale_budget_conflicts():
 def test_an_allowed_stop_requeues_the_service_in_case_its_group_spends_the_budget_first():
     store, _ = a_group("a", "a")
     service, plan = store.view.services.by_name("e0"), ReconcilePlan()
-    budget = Budget(store.view, service, NOW)
 
-    assert budget.allows(store.view.tasks.find("service", service.id)[0])
-    budget.report(plan)
+    with_stops(PlanContext(store.view, service, NOW), store.view.tasks.find("service", service.id), plan)
 
+    assert plan.edits
     assert plan.requeue is not None
 
 
@@ -103,8 +116,8 @@ def limited(limit, replicas=1, *, group="", **fields):
 def asked(service, task, *others, **cluster):
     """Asks whether the task may be stopped, and returns the state after the budget's report."""
     state = RolloutState(service, task, *others, **cluster)
-    is_allowed = state.context.budget.allows(task)
-    state.context.budget.report(state.plan)
+    is_allowed = state.context.budget.why_wait(task) is None
+    with_stops(state.context, [task], state.plan)
     assert is_allowed != state.commit().service.HasField("budget_wait")
     return state
 
@@ -229,7 +242,7 @@ def test_a_refusal_names_the_awaited_replicas_and_a_sufficient_limit(
 STOPS = {
     "no budget": (web(), [old()], True, None),
     "below the limit": (limited(2, 2), [old(), *starting_in(2)], True, 1),
-    "not running": (limited(0), [old(1, STARTING)], True, None),
+    "not running": (limited(0), [old(1, STARTING)], True, 1),
     "succeeded by a lower id": (limited(0), [old(), new(id="a")], True, 1),
     "succeeded by a higher id": (limited(0), [old(), new(id="z")], True, 1),
     **{node: (limited(0), [old(node=node)], True, 1) for node in ("down", "removed")},
@@ -295,15 +308,17 @@ def test_the_first_task_stop_waits_until_the_other_replicas_nodes_are_confirmed_
 def test_no_successor_takes_the_resources_that_an_awaited_replica_needs(service, other, is_allowed):
     task = old()
 
-    assert RolloutState(service, task, other).context.budget.allows_preparing(task) == is_allowed
+    assert (
+        budget_wait(RolloutState(service, task, other).context, task, is_prepared_for=True) is None
+    ) == is_allowed
 
 
 def reported(state, *tasks):
     """Returns the report of a new plan that has asked for these stops."""
-    budget, plan = Budget(state.view, state.service, NOW), ReconcilePlan()
-    for task in tasks:
-        budget.allows(task)
-    budget.report(plan)
+    plan = ReconcilePlan()
+    with_stops(
+        PlanContext(state.view, state.service, NOW), [task for task in tasks if is_running(task)], plan
+    )
     return plan.edits
 
 

@@ -356,7 +356,7 @@ ONCE = {"spec": NEVER_RESTARTED}
         ([AT_WORK | LOST | ONCE], []),
         ([AT_WORK | LOST | ONCE | {"state": FAILED}], ["shutdown job.1"]),
         ([AT_WORK | ONCE | {"node_id": "drained"}], ["shutdown job.1"]),
-        ([AT_WORK | ONCE, AT_WORK | LOST | ONCE], ["shutdown job.1"]),
+        ([AT_WORK | ONCE, AT_WORK | LOST | ONCE | {"replaces": {}}], ["shutdown job.1"]),
         ([AT_WORK | OUTDATED], []),
         ([AT_WORK | OUTDATED | {"state": STARTING}], []),
         ([AT_WORK | OUTDATED | {"state": pb.TASK_STATE_PREPARING}], REPLACED),

@@ -40,7 +40,9 @@ def rotating(stable="after", *, budget=None, **config):
 
 def planned_rotation(service, *tasks):
     """Plans the service, which has its canary in slot 9."""
-    return RolloutState(service, *SECRETS, new(9), *tasks).plan_rollout()
+    replaced = (task.slot for task in tasks if task.spec.container_spec.secrets[1].secret_id == "after")
+    history = [stale(slot, pb.TASK_STATE_SHUTDOWN) for slot in replaced]
+    return RolloutState(service, *SECRETS, new(9), *history, *tasks).plan_rollout()
 
 
 @pytest.mark.parametrize("other_digest", [None, b"\x00", b"\xff" * 32])
@@ -60,11 +62,10 @@ def test_the_stable_revision_and_the_previous_spec_get_the_secret_before_any_tas
 FIRST_SLOTS = {
     "starting": (0, fresh(1, STARTING), [2], None),
     "interrupted": (0, fresh(1, FAILED, is_stopped=False, status={"interrupted": True}), [2], None),
-    "settling": (0, fresh(1, ran=-1), [2], 1),
-    "settled": (0, fresh(1, ran=-2), [2, 3], None),
+    "running": (0, fresh(1, ran=-1), [2, 3], None),
     "in its delay": (10, fresh(1, ran=-9), [2], 1),
     "after its delay": (10, fresh(1, ran=-10), [2, 3], None),
-    "given up": (0, stale(1, FAILED), [2, 3], None),
+    "given up": (0, stale(1, FAILED), [1, 2], None),
 }
 
 
@@ -93,19 +94,10 @@ def test_a_slot_that_does_not_serve_gets_the_secret_first():
     assert state.created_slots == [2]
 
 
-@pytest.mark.parametrize(
-    ("budget", "second", "other", "stopped"),
-    [
-        (None, stale, stale(3, id="other"), "serves"),
-        (None, fresh, stale(3, id="other"), "serves"),
-        (None, stale, stale(1, id="other"), "other"),
-        ({"max_unavailable": 0}, stale, stale(3, STARTING, id="other"), "other"),
-    ],
-)
-def test_a_slot_with_two_tasks_is_judged_by_the_one_that_serves(budget, second, other, stopped):
-    tasks = [stale(2, id="serves"), second(2, pb.TASK_STATE_PREPARING), other]
+def test_an_old_task_serves_until_its_successor_with_the_secret_is_prepared():
+    state = planned_rotation(rotating(parallelism=1), stale(1, id="serves")).commit()
 
-    assert planned_rotation(rotating(parallelism=1, budget=budget), *tasks).commit().stopped == [stopped]
+    assert ([task.takes_place_of for task in state.created], state.stopped) == (["serves"], [])
 
 
 def test_a_slot_that_the_budget_blocks_does_not_count_against_the_parallelism():

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.slot import fill, replace, retire
+from swarmlet.manager.orchestrator.replacement import fill, replace, retire
 from tests.builders import NOW
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.slot_state import (
@@ -34,6 +34,8 @@ from tests.unit.manager.rollouts import SECOND
 
 SHARE = template(**with_volume(driver_config={"name": "netshare"}))
 
+UPDATE, ENDED = pb.REPLACEMENT_CAUSE_UPDATE, pb.REPLACEMENT_CAUSE_ENDED
+BACKED_UP, CLAIMED = pb.REPLACEMENT_CAUSE_BACKUP, pb.REPLACEMENT_CAUSE_VOLUME_CLAIM
 RAN = {"running_since": at(-500)}
 
 
@@ -203,7 +205,9 @@ def test_a_task_that_a_budget_keeps_waiting_gives_its_node_to_a_missing_replica(
     missing = task("missing", "pending", on="", slot=2, status={"err": "no suitable node"})
     tasks = [outdated("old", on=old_node), prepared(**new), missing]
 
-    assert SlotState([NONE_UNAVAILABLE, *settings], tasks).plan_slots() == expected
+    changes = SlotState([NONE_UNAVAILABLE, *settings], tasks).plan_slots()
+
+    assert changes.removesuffix("wait 1s").removesuffix(", ") == expected
 
 
 @cases(
@@ -223,11 +227,11 @@ def test_a_task_that_a_budget_keeps_waiting_gives_its_node_to_a_missing_replica(
             [task("old", on="drained")],
             "stop old",
         ),
-        "drained, budget": ([NONE_UNAVAILABLE], [task("old", on="drained")], ""),
+        "drained, budget": ([NONE_UNAVAILABLE], [task("old", on="drained")], "create, wait 1s"),
         "drained, budget, start first": (
             [NONE_UNAVAILABLE, START_FIRST],
             [task("old", on="drained")],
-            "create",
+            "create, wait 1s",
         ),
         "left to the update": ([UPDATING], [outdated("old", "failed")], ""),
         "two left to the update": (
@@ -337,24 +341,23 @@ def test_a_task_on_a_node_that_is_down_names_the_nodes_reason():
 
 
 @cases(
-    ("settings", "tasks", "options", "expected"),
+    ("settings", "tasks", "cause", "expected"),
     {
-        "running": ([], [task("old")], {}, "create, stop old"),
-        "start first": ([], [task("old")], {"stop_old": False}, "create"),
-        "has a successor": ([], [task("old"), task("new")], {"stop_old": False}, ""),
-        "stopped": ([], [stopping()], {}, "create"),
-        "stopped, has a successor": ([], [stopping(), task("new")], {}, ""),
-        "budget": ([NONE_UNAVAILABLE], [task("old")], {}, ""),
-        "budget ignored": ([NONE_UNAVAILABLE], [task("old")], {"ignores_budget": True}, "create, stop old"),
+        "running": ([], [task("old")], UPDATE, "create"),
+        "does not serve": ([], [task("old", "preparing")], UPDATE, "create, stop old"),
+        "has a successor": ([], [task("old"), task("new")], UPDATE, ""),
+        "stopped": ([], [failed_task("old")], UPDATE, "create"),
+        "stopped, has a successor": ([], [failed_task("old"), task("new")], UPDATE, ""),
+        "budget ignored": ([NONE_UNAVAILABLE], [task("old")], CLAIMED, "create, stop old"),
     },
 )
 @pytest.mark.parametrize("times", [1, 2])
 def test_a_task_gets_one_successor_even_if_the_replacement_is_planned_repeatedly(
-    settings, tasks, options, expected, times
+    settings, tasks, cause, expected, times
 ):
     state = SlotState(settings, tasks)
 
-    assert state.changes_by(*[replace(state.context, state["old"], **options)] * times) == expected
+    assert state.changes_by(*[replace(state.context, state["old"], cause)] * times) == expected
 
 
 def delete_service(state):
@@ -380,39 +383,37 @@ def add_task(state):
 @pytest.mark.parametrize("happen", [delete_service, add_canary, delete_old, stop_task])
 def test_a_replacement_is_dropped_if_its_task_or_service_has_changed_since_the_plan(happen):
     state = SlotState([], [task("old")])
-    planned = replace(state.context, state["old"])
+    planned = replace(state.context, state["old"], UPDATE)
 
     happen(state)
 
     assert state.changes_by(planned) == ""
 
 
-@pytest.mark.parametrize(("is_canary", "expected"), [(True, ""), (False, "create, stop old")])
-def test_only_a_canary_is_dropped_if_the_gate_has_changed_since_the_plan(is_canary, expected):
+def test_a_replacement_is_dropped_if_the_gate_has_changed_since_the_plan():
     state = SlotState([AT_CANARIES], [outdated("old")])
-    planned = replace(state.context, state["old"], is_canary=is_canary)
+    planned = replace(state.context, state["old"], UPDATE)
 
     state.change(state.view.services, "web", gate={"step": 1})
 
-    assert state.changes_by(planned) == expected
+    assert state.changes_by(planned) == ""
 
 
 @cases(
-    ("settings", "options", "image"),
+    ("settings", "cause", "image"),
     {
-        "usually the present one": ([], {}, "image:1"),
-        "kept": ([], {"keep_revision": True}, "image:0"),
-        "held back": ([AT_CANARIES], {}, "image:0"),
-        "canary": ([AT_CANARIES], {"is_canary": True}, "image:1"),
-        "given": ([AT_CANARIES], {"like": pb.Task(spec=container(image="image:7"))}, "image:7"),
+        "usually the present one": ([], ENDED, "image:1"),
+        "after a backup": ([], BACKED_UP, "image:0"),
+        "held back": ([AT_CANARIES], ENDED, "image:0"),
+        "canary": ([AT_CANARIES], UPDATE, "image:1"),
     },
 )
-def test_a_successor_gets_the_current_revision_unless_the_gate_or_caller_chooses_another(
-    settings, options, image
+def test_a_successor_gets_the_current_revision_unless_the_gate_or_the_cause_keeps_another(
+    settings, cause, image
 ):
     state = SlotState(settings, [outdated("old")])
 
-    state.changes_by(replace(state.context, state["old"], **options))
+    state.changes_by(replace(state.context, state["old"], cause))
 
     assert [each.spec.container_spec.image for each in state.created] == [image]
 
@@ -423,7 +424,12 @@ def test_a_successor_gets_the_current_revision_unless_the_gate_or_caller_chooses
         "after an ended task": ([], failed_task("old"), {}, (pb.TASK_STATE_RUNNING, "")),
         "after a running task": ([], task("old"), {}, (pb.TASK_STATE_READY, "")),
         "with a delay": ([], failed_task("old"), {"start_after": NOW}, (pb.TASK_STATE_READY, "")),
-        "on a given node": ([], failed_task("old"), {"node_id": "b"}, (pb.TASK_STATE_RUNNING, "b")),
+        "on a given node": (
+            [],
+            failed_task("old", on="b"),
+            {"cause": BACKED_UP},
+            (pb.TASK_STATE_RUNNING, "b"),
+        ),
         "global": ([GLOBAL], failed_task("old"), {}, (pb.TASK_STATE_RUNNING, "a")),
         "job": ([JOB], failed_task("old", job_iteration={"index": 3}), {}, (pb.TASK_STATE_COMPLETE, "")),
     },
@@ -433,22 +439,22 @@ def test_a_successor_is_only_prepared_if_it_has_to_wait_and_has_a_node_only_if_b
 ):
     state = SlotState(settings, [old])
 
-    state.changes_by(replace(state.context, state["old"], **options))
+    state.changes_by(replace(state.context, state["old"], **{"cause": ENDED, **options}))
 
     (new,) = state.created
     assert (new.desired_state, new.node_id) == expected
     assert (new.restarts, new.job_iteration) == (0, old.job_iteration)
 
 
-@pytest.mark.parametrize(("serving", "awaited"), [("old", "old"), ("another", ""), ("other", "")])
-def test_a_successor_inherits_the_wait_for_a_task_that_is_still_wanted(serving, awaited):
+@pytest.mark.parametrize(("serving", "awaited"), [("old", "old"), ("other", "other"), ("", "")])
+def test_a_successor_takes_over_from_the_task_that_is_still_wanted(serving, awaited):
     others = [
         task(name, desired="running" if name == serving else "shutdown")
         for name in ("another", "old", "other")
     ]
     state = SlotState([], [*others, prepared(takes_place_of="old")])
 
-    state.changes_by(replace(state.context, state["new"]))
+    state.changes_by(replace(state.context, state["new"], ENDED))
 
     assert [each.takes_place_of for each in state.created] == [awaited]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.replacement import Handover, handover_of
+from swarmlet.manager.orchestrator.replacement import order_of
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
 from swarmlet.rules.data.project_files import FOLDER_LABEL
 from tests.unit.manager.plans.parameters import cases
@@ -73,15 +73,15 @@ def test_two_tasks_overlap_for_the_monitor_time_clamped_to_two_to_ten_seconds(se
         "starting": ([], task("new", "starting"), ""),
         "completed for good": ([ON_FAILURE], task("new", "complete"), "stop old1, stop new"),
         "completed, to be restarted": ([], task("new", "complete"), "create, stop new"),
-        "has to leave": ([], task("new", on="drained"), "create, stop new"),
+        "has to leave": ([], task("new", on="drained"), "stop new"),
         "no address": ([], task("new", "new", on="", **ERROR), "stop old1"),
         "address not tried yet": ([], task("new", "new", on=""), ""),
         "service lacks its port": ([UNALLOCATED_PORT], task("new", "new", on="", **ERROR), ""),
         "no node": ([], task("new", "pending", on="", **ERROR), ""),
         "being prepared": ([], successor("preparing"), ""),
-        "prepared": ([], successor(), "stop old1, wait 70s"),
+        "prepared": ([], successor(), "stop old1"),
         "prepared, within its delay": ([], successor(start_after=at(3)), "wait 3s"),
-        "prepared, budget": ([NONE_UNAVAILABLE], successor(), ""),
+        "prepared, budget": ([NONE_UNAVAILABLE], successor(), "wait 1s"),
     },
 )
 def test_the_old_task_serves_until_the_new_task_needs_its_resources(settings, new, expected):
@@ -99,7 +99,7 @@ def test_the_old_task_serves_until_the_new_task_needs_its_resources(settings, ne
             "create, stop old, stop new",
         ),
         "not scheduled yet": (task("new", "pending", on="", created_at=at(0)), "wait 120s"),
-        "no node": (task("new", "pending", on="", created_at=at(0), **ERROR), "stop old, wait 120s"),
+        "no node": (task("new", "pending", on="", created_at=at(0), **ERROR), "stop old"),
         "no address": (task("new", "new", on="", created_at=at(0), **ERROR), "wait 120s"),
         "slow pull": (task("new", "preparing", created_at=at(0), **ERROR), "wait 120s"),
         "cannot run beside it": (
@@ -110,11 +110,13 @@ def test_the_old_task_serves_until_the_new_task_needs_its_resources(settings, ne
             task("new", "new", on="", created_at=at(0), takes_place_of="old", **ERROR),
             "stop old",
         ),
-        "has to leave too": (running_for(0, on="drained", created_at=at(0)), "create, stop old"),
+        "has to leave too": (running_for(0, on="drained", created_at=at(0)), "stop old"),
     },
 )
 def test_a_task_on_a_drained_node_serves_up_to_two_minutes_while_its_successor_starts(new, expected):
-    assert SlotState([START_FIRST, UPDATING], [outdated("old", on="drained"), new]).plan_slots() == expected
+    old = outdated("old", on="drained", drain={"turn_at": new.created_at})
+
+    assert SlotState([START_FIRST, UPDATING], [old, new]).plan_slots() == expected
 
 
 @cases(
@@ -123,12 +125,10 @@ def test_a_task_on_a_drained_node_serves_up_to_two_minutes_while_its_successor_s
         "both up to date": ([], task, {}, "wait 120s"),
         "the new one has moved before": ([], task, {"moves_from": "unknown"}, "wait 120s"),
         "both outdated": ([], outdated, {}, "wait 120s"),
-        "both about to be updated": ([UPDATING], outdated, {}, "stop old"),
+        "both about to be updated": ([UPDATING], outdated, {}, "wait 120s"),
     },
 )
-def test_a_leaving_task_serves_beside_one_of_its_revision_unless_an_update_replaces_both(
-    settings, make, fields, expected
-):
+def test_a_leaving_task_serves_beside_one_of_its_revision(settings, make, fields, expected):
     tasks = [make("old", on="drained"), make("new", "starting", created_at=at(0), **fields)]
 
     assert SlotState(settings, tasks).plan_slots() == expected
@@ -210,7 +210,7 @@ def test_a_slot_that_waits_for_its_budget_does_not_block_the_next_slot():
         successor(slot=2),
     ]
 
-    assert SlotState([NONE_UNAVAILABLE], tasks).plan_slots() == "stop old2, wait 70s"
+    assert SlotState([NONE_UNAVAILABLE], tasks).plan_slots() == "stop old2, wait 1s"
 
 
 LEAVING = task("leaving", on="drained")
@@ -237,9 +237,8 @@ MISPLACED = template(placement={"constraints": ["node.hostname==b"]})
         "start first": ([START_FIRST], [LEAVING], True),
         "start first, misplaced": ([START_FIRST, MISPLACED], [task("leaving")], True),
         "not running yet": ([START_FIRST], [task("leaving", "starting", on="drained")], False),
-        "predecessor serves": ([START_FIRST], [outdated("old"), LEAVING], False),
         "predecessor has failed": ([START_FIRST], [outdated("old", "failed"), LEAVING], True),
-        "successor has failed": ([START_FIRST], [LEAVING, task("new", "failed", "shutdown")], False),
+        "successor has failed": ([START_FIRST], [LEAVING, task("new", "failed", "shutdown")], True),
         "successor was stopped": ([START_FIRST], [LEAVING, task("new", "shutdown", "shutdown")], True),
     },
 )
@@ -247,8 +246,8 @@ def test_a_leaving_task_overlaps_with_its_successor_only_if_that_is_safe(setting
     state = SlotState(settings, tasks)
     leaving = state["leaving"]
 
-    handover = handover_of(state.context, leaving, state.slot(leaving.slot))
-    assert (handover is Handover.WHEN_READY) is is_joined
+    order = order_of(state.context, leaving, pb.REPLACEMENT_CAUSE_DRAIN)
+    assert (order == pb.REPLACEMENT_ORDER_START_FIRST) is is_joined
 
 
 NFS = {"driver_config": {"options": {"type": "nfs", "o": "addr=10.0.0.1,rw"}}}

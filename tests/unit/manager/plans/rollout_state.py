@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.manager.orchestrator import services
+from swarmlet.manager.orchestrator.actions import carry_out
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
-from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.store.tables import slot_key
 from tests.builders import NOW, a_cluster, a_service, a_task, make_store
 from tests.unit.manager.plans.nodes import NODES
@@ -85,7 +88,14 @@ class RolloutState(State):
         return [sort_slot(self.context, self.view.tasks.find("slot", key)) for key in keys]
 
     def plan_rollout(self):
-        list(plan_rollout(self.context, self.slots, self.plan))
+        """Plans the update's own steps: neither those of its slots, nor the record of its wait."""
+
+        def plan():
+            actions = yield from services.rollout_actions(self.context, self.slots, [()] * len(self.slots))
+            carry_out(actions, self.plan)
+
+        with mock.patch.object(services, "wait_actions", lambda *_: []):
+            list(plan())
         return self
 
 

@@ -6,13 +6,17 @@ the service.
 
 from __future__ import annotations
 
+from unittest import mock
+
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.modes import is_global
+from swarmlet.manager.orchestrator import services
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
-from swarmlet.manager.orchestrator.replacement import count_takeovers
-from swarmlet.manager.orchestrator.slot import plan_slot
+from swarmlet.manager.orchestrator.earlier_leaders import derived_record
+from swarmlet.manager.orchestrator.services import plan_slots
 from swarmlet.manager.reconcile import ReconcilePlan
+from swarmlet.rules.tasks.slot_tasks import slot_order
 from tests.builders import NOW, a_cluster, a_service, a_task, make_store
 from tests.unit.manager.plans.nodes import NODES
 from tests.unit.manager.plans.state import State
@@ -99,6 +103,19 @@ def service_with(*settings):
     return service
 
 
+def store_missing_records(context, slots):
+    """Gives tasks the records of their replacements, as a leader would, and keeps their times."""
+    for slot in slots:
+        desired = sorted([*slot.current, *slot.outdated], key=slot_order)
+        if len(desired) > 1 and not desired[-1].HasField("replaces"):
+            context.view.tasks.get(desired[-1].id).replaces.CopyFrom(derived_record(context, *desired[-2:]))
+
+
+def no_rollout(*_):
+    yield
+    return []
+
+
 class SlotState(State):
     """The service "web" with these settings and tasks.
 
@@ -138,11 +155,12 @@ class SlotState(State):
 
     def plan_slots(self):
         """Plans all slots, commits the edits, and describes them as `changes_by` does."""
-        slots = [self.slot(n) for n in sorted({task.slot for task in self.view.tasks.find("service", "web")})]
+        numbers = sorted({task.slot for task in self.view.tasks.find("service", "web")})
+        store_missing_records(self.context, map(self.slot, numbers))
+        slots = list(map(self.slot, numbers))
         plan = ReconcilePlan()
-        count_takeovers(self.context, slots)
-        for slot in slots:
-            plan_slot(self.context, slot, plan)
+        with mock.patch.object(services, "rollout_actions", no_rollout):
+            list(plan_slots(self.context, slots, plan))
         return self.changes_by(*plan.edits, requeue=plan.requeue)
 
     def changes_by(self, *edits, requeue=None):
