@@ -347,8 +347,8 @@ class Client:
         """Raises CliError if a manager is too old: it would ignore what it does not know of a request."""
         if self.accepts_managers:
             return
-        from swarmlet.client import pb
         from swarmlet.api.releases import WAY_FORWARD, describe_too_old, is_too_old, runs_too_old
+        from swarmlet.client import pb
 
         request = control_pb2.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
         if managers := list(filter(runs_too_old, self.read(self.control.ListNodes, request).nodes)):
