@@ -9,6 +9,9 @@ only 0.11 reads them:
 - `Assignments.lists_all_nodes`: without it, an agent takes every address for a node's.
 - `GetWorkResponse.is_supported`: without it, a client deploys without a command record.
 - `MoveVolumeRequest.takes_others`: without it, a leader moves a volume without its companions.
+
+Two more things serve only 0.11: `manager/orchestrator/earlier_leaders.py`, which derives the records that its
+leaders do not store, and the names of the modules that `node/__init__.py` lists.
 """
 
 from __future__ import annotations

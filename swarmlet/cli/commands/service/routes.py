@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from copy import deepcopy
-from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
@@ -13,9 +12,6 @@ from swarmlet.client.errors import CliError
 from swarmlet.https.routes.options import canonical_ranges, parse_options
 from swarmlet.https.routes.parsing import canonical_route, parse_route
 from swarmlet.rules.routes.spec import in_order, route_name, route_text
-
-if TYPE_CHECKING:
-    pass
 
 
 def parse_added(text: str) -> pb.Route:
