@@ -272,6 +272,30 @@ class RenewCertificateResponse(_message.Message):
 Global___RenewCertificateResponse: _TypeAlias = RenewCertificateResponse  # noqa: Y015
 
 @_typing.final
+class Referral(_message.Message):
+    """What a worker tells a member that has lost the managers: see swarmlet/node/referrals.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MANAGER_ADDRESSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The managers' mutual-TLS addresses."""
+
+    def __init__(
+        self,
+        *,
+        manager_addresses: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["manager_addresses", b"manager_addresses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Referral: _TypeAlias = Referral  # noqa: Y015
+
+@_typing.final
 class WithdrawRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

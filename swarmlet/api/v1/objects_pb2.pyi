@@ -777,6 +777,7 @@ class Cluster(_message.Message):
     ROUTER_PULL_AUTH_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
     CLOCK_STEPS_FIELD_NUMBER: _builtins.int
+    FORMER_MANAGER_COUNT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     root_rotation_in_progress: _builtins.bool
     subnet_size: _builtins.int
@@ -793,6 +794,8 @@ class Cluster(_message.Message):
     """What every manager knows, so that it may be used; see swarmlet/api/features.py. It only rises."""
     router_pull_auth: _builtins.bytes
     """The login for the router's image. Never told to users."""
+    former_manager_count: _builtins.int
+    """How many managers the swarm had before a forced new cluster; 0 once it has as many again."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -866,10 +869,11 @@ class Cluster(_message.Message):
         router_pull_auth: _builtins.bytes = ...,
         recovery: Global___Recovery | None = ...,
         clock_steps: _abc.Iterable[Global___ClockStep] | None = ...,
+        former_manager_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "backups", b"backups", "clock_steps", b"clock_steps", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "backups", b"backups", "clock_steps", b"clock_steps", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "former_manager_count", b"former_manager_count", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1914,6 +1918,7 @@ class NodeDescription(_message.Message):
     MEMORY_PRESSURE_FIELD_NUMBER: _builtins.int
     HOST_ADDRESSES_FIELD_NUMBER: _builtins.int
     PUBLISHES_IN_KERNEL_FIELD_NUMBER: _builtins.int
+    PROMOTION_ERROR_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -1924,6 +1929,8 @@ class NodeDescription(_message.Message):
     """Whether its kernel forwards published ports, rather than its daemon. Nodes without overlays do not say, nor do
     those of 0.10 or older.
     """
+    promotion_error: _builtins.str
+    """Why the node keeps failing to become the manager that it is to be, as a message for users."""
     @_builtins.property
     def platform(self) -> _specs_pb2.Platform: ...
     @_builtins.property
@@ -2003,10 +2010,11 @@ class NodeDescription(_message.Message):
         memory_pressure: Global___MemoryPressure | None = ...,
         host_addresses: _abc.Iterable[_builtins.str] | None = ...,
         publishes_in_kernel: _builtins.bool | None = ...,
+        promotion_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_publishes_in_kernel", b"_publishes_in_kernel", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "memory_pressure", b"memory_pressure", "platform", b"platform", "publishes_in_kernel", b"publishes_in_kernel", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_publishes_in_kernel", b"_publishes_in_kernel", "broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "host_addresses", b"host_addresses", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "publishes_in_kernel", b"publishes_in_kernel", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_publishes_in_kernel", b"_publishes_in_kernel", "broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "host_addresses", b"host_addresses", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "promotion_error", b"promotion_error", "publishes_in_kernel", b"publishes_in_kernel", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__publishes_in_kernel: _TypeAlias = _typing.Literal["publishes_in_kernel"]  # noqa: Y015
     _WhichOneofArgType__publishes_in_kernel: _TypeAlias = _typing.Literal["_publishes_in_kernel", b"_publishes_in_kernel"]  # noqa: Y015
@@ -2253,6 +2261,7 @@ class Node(_message.Message):
     RENEWAL_GRACE_FIELD_NUMBER: _builtins.int
     FORMER_HOSTNAMES_FIELD_NUMBER: _builtins.int
     SOURCE_ADDRS_FIELD_NUMBER: _builtins.int
+    MANAGER_SINCE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     certified_role: _specs_pb2.NodeRole.ValueType
     """Role of the certificate the node holds; spec.role is what it should hold."""
@@ -2300,6 +2309,10 @@ class Node(_message.Message):
     def source_addrs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The last few values of NodeCaller.source_addr. Behind NAT, each leader may see another one, or none."""
 
+    @_builtins.property
+    def manager_since(self) -> _timestamp_pb2.Timestamp:
+        """When it last got a vote. Absent on a swarm's first manager, and if a leader of 0.11 or older gave it."""
+
     def __init__(
         self,
         *,
@@ -2319,10 +2332,11 @@ class Node(_message.Message):
         renewal_grace: Global___RenewalGrace | None = ...,
         former_hostnames: _abc.Iterable[_builtins.str] | None = ...,
         source_addrs: _abc.Iterable[_builtins.str] | None = ...,
+        manager_since: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_since", b"manager_since", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "former_hostnames", b"former_hostnames", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "source_addrs", b"source_addrs", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "former_hostnames", b"former_hostnames", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_since", b"manager_since", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "source_addrs", b"source_addrs", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
