@@ -25,6 +25,7 @@ from swarmlet.node.metrics.server import serving_metrics
 from swarmlet.node.process import eventloop
 from swarmlet.node.process.exit_reason import forget_failure, note_failure, reason_of
 from swarmlet.node.sockets.listeners import Listeners, refuse_waiting
+from swarmlet.node.sockets.local import is_listening
 from swarmlet.node.sockets.systemd import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.stopping import StopSignals, depart
@@ -41,7 +42,8 @@ def run(config: DaemonConfig) -> int:
         eventloop.run(_serve_until_stopped(config, passed))
     except (SwarmletError, OSError) as error:
         sys.stderr.write(f"swarmlet daemon: {reason_of(config.state_dir, error)}\n")
-        if passed or not config.socket.exists():
+        # The note would make another daemon at this socket look dead.
+        if passed or not is_listening(config.socket):
             note_failure(config, error)
         refuse_waiting(passed, config.socket, reason_of(config.state_dir, error))
         return 1

@@ -36,7 +36,6 @@ from swarmlet.node.connection_warnings import containers_left_warning
 from swarmlet.node.host import advertise
 from swarmlet.node.host.networks import clear_host
 from swarmlet.node.host.runtimes import decide, describe_choice, engine_in_use, existing_choice, make_runtime
-from swarmlet.node.process.exit_reason import note_failure
 from swarmlet.node.state.directory import Membership, RuntimeChoice, StateDir
 from swarmlet.node.state.keys import Locked
 from swarmlet.node.state.keystore import KeyStore
@@ -93,10 +92,6 @@ class Node:
             except Locked:
                 self._locked = membership
                 log.warning("this manager is locked", remedy='run "swarmlet swarm unlock"')
-            except (SwarmletError, OSError) as error:
-                # Also if a daemon that was killed has left its socket.
-                note_failure(self._config, error)
-                raise
         else:
             await asyncio.to_thread(tmpfs_owner.remove_all, self._state.path)
 

@@ -55,6 +55,17 @@ def docker_socket_beside(path: Path) -> Path:
     return path.with_name("docker.sock" if path.parent.name == "swarmlet" else f"{path.stem}-docker.sock")
 
 
+def is_listening(path: Path) -> bool:
+    """Whether a program listens at the socket, even if it accepts no connection at present."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            probe.connect(str(path))
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+    return True
+
+
 def _remove_stale_socket(path: Path, flag: str) -> None:
     """Removes a stale socket. Raises FailedPrecondition if a program answers there, or for other files."""
     # An engine makes an empty directory where a container wants to mount what is not there.

@@ -37,6 +37,9 @@ FORMAT = 1
 Journal and snapshot have formats of their own, and the state in them has a feature level.
 """
 
+_SWARM_FILES = ("runtime.json", "leader-contact")
+_KEY_FILES = ("keys", "keys.tmp")
+_SWARM_DIRECTORIES = ("certificates", "raft", "raft.before", "raft.discarded", "worker")
 
 R = TypeVar("R")
 
@@ -128,12 +131,24 @@ class StateDir:
     def note_version(self) -> None:
         """Records that this version uses the directory; call it before writing anything else here.
 
-        Raises as `refuse_old_manager`.
+        Raises as `refuse_old_manager`, and FailedPrecondition for a folder that another program uses.
         """
         refuse_old_manager(self.path)
+        self._refuse_foreign_files()
         if _recorded_version(self.path) != (FORMAT, __version__):
             values = {"format": FORMAT, "version": __version__}
             replace_file(self.path / "version.json", [json.dumps(values).encode()])
+
+    def _refuse_foreign_files(self) -> None:
+        """Raises FailedPrecondition if no daemon has run here, and `forget_swarm` would delete something."""
+        if any((self.path / name).exists() for name in ("version.json", "node.json")):
+            return
+        names = (*_SWARM_FILES, *_KEY_FILES, *_SWARM_DIRECTORIES)
+        if foreign_names := [name for name in names if os.path.lexists(self.path / name)]:
+            raise FailedPrecondition(
+                f"the state directory {self.path} has {', '.join(foreign_names)}, which Swarmlet did not "
+                "write and would delete; give the daemon a directory of its own with --state-dir"
+            )
 
     def membership(self) -> Membership | None:
         """The swarm this node is in; None when in none. Raises FailedPrecondition for a damaged file."""
@@ -167,12 +182,11 @@ class StateDir:
     def forget_swarm(self) -> None:
         """Removes all files of the swarm; node.json first, so that after a crash the node is in no swarm."""
         (self.path / "node.json").unlink(missing_ok=True)
-        (self.path / "runtime.json").unlink(missing_ok=True)
-        self.leader_contact.unlink(missing_ok=True)
+        for name in _SWARM_FILES:
+            (self.path / name).unlink(missing_ok=True)
         self.forget_keys()
-        former_logs = (self.path / "raft.before", self.path / "raft.discarded")
-        for directory in (self.certificates, self.raft, *former_logs, self.worker):
-            shutil.rmtree(directory, ignore_errors=True)
+        for name in _SWARM_DIRECTORIES:
+            shutil.rmtree(self.path / name, ignore_errors=True)
         tmpfs_owner.remove_all(self.path)
 
     def forget_raft(self, *, keep_aside: bool) -> None:
@@ -203,8 +217,8 @@ class StateDir:
 
     def forget_keys(self) -> None:
         """Removes the keys, including files that a crash left half-written."""
-        for path in (self.keys, self.keys.with_name("keys.tmp")):
-            path.unlink(missing_ok=True)
+        for name in _KEY_FILES:
+            (self.path / name).unlink(missing_ok=True)
         sync_directory(self.path)
 
     def close(self) -> None:

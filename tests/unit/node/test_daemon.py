@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from swarmlet.api.errors import Unavailable
 from swarmlet.node import daemon, lifecycle
 from swarmlet.node.config import DaemonConfig
-from swarmlet.transport.local_socket import failure_beside
+from swarmlet.node.state.directory import Membership, StateDir
+from swarmlet.transport.local_socket import bind_private, failure_beside
 
 
 def test_the_failure_reason_is_written_before_the_socket_is_removed(
@@ -57,3 +60,21 @@ def test_a_command_never_reads_a_partly_written_failure_reason(
 
         assert being_read.read() == "the disk is full"
     assert failure_beside(config.socket).read_text() == "the disk is gone"
+
+
+@pytest.mark.parametrize("is_listening", [False, True], ids=["killed", "running"])
+def test_a_failed_start_is_noted_unless_another_daemon_answers_at_the_socket(
+    tmp_path, monkeypatch, is_listening
+):
+    config = DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket", runtime="process")
+    with closing(StateDir(config.state_dir)) as state:
+        state.save_membership(Membership("one", "swarm", "127.0.0.1:2377"))
+    monkeypatch.setattr(lifecycle.Node, "_start_node", AsyncMock(side_effect=Unavailable("port taken")))
+    monkeypatch.setattr(daemon, "configure_logging", lambda *_: None)
+
+    with bind_private(config.socket) as other_daemon:
+        if is_listening:
+            other_daemon.listen()
+        assert daemon.run(config) == 1
+
+    assert failure_beside(config.socket).exists() is not is_listening

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -65,3 +66,26 @@ def test_a_path_that_another_user_owns_in_a_shared_directory_is_refused(
 
     assert not (theirs / "state").exists()
     StateDir(shared / "mine").close()
+
+
+@pytest.mark.parametrize("name", ["certificates/shop.key", "worker/main.py", "keys", "raft/paper.pdf"])
+def test_a_folder_with_files_that_entering_a_swarm_would_delete_is_refused(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("mine")
+
+    with closing(StateDir(tmp_path)) as state:
+        for _ in range(2):
+            with pytest.raises(FailedPrecondition, match=rf"{name.partition('/')[0]}, which .* --state-dir"):
+                state.note_version()
+
+
+def test_a_folder_with_other_files_is_accepted(tmp_path: Path) -> None:
+    (tmp_path / "lost+found").mkdir()
+
+    with closing(StateDir(tmp_path)) as state:
+        state.note_version()
+        state.worker.mkdir()
+        state.note_version()
+        state.forget_swarm()
+
+    assert {path.name for path in tmp_path.iterdir()} == {"lock", "lost+found", "version.json"}
