@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.network.balancer.factory import choose_balancer
 from swarmlet.network.balancer.forwarded import WithForwarded
 from swarmlet.network.balancer.ipvs import CHAIN, IpvsBalancer, present_routes
 from swarmlet.network.netfilter.iptables import Iptables
@@ -23,8 +24,9 @@ from swarmlet.network.netlink.ipvs import (
     Service,
     idle_tcp_seconds,
 )
+from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.sandbox import IPVS_SCOPE
-from swarmlet.network.virtual_services import Balancer, BalancerFailed
+from swarmlet.network.virtual_services import Balancer, BalancerFailed, VirtualService
 from swarmlet.network.watch import NamespaceWatch
 from tests.network.balancing import OTHER_VIP, VIP, BalancerConformance, Bench
 from tests.network.namespace_hosts import ip, segment
@@ -70,6 +72,22 @@ class TestIpvs(BalancerConformance):
 
             setting = bench.caller.run(Path("/proc/sys/net/ipv4/vs/run_estimation").read_text)
             assert int(setting) == counts_traffic
+
+    def test_a_container_with_remapped_users_gets_a_balancer_that_works(self) -> None:
+        script = "echo; read line"
+        command = ["unshare", "--user", "--map-root-user", "--net", "sh", "-c", script]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+            container.stdout.readline()
+            with closing(Namespace(Path(f"/proc/{container.pid}/ns/net"))) as namespace:
+                namespace.call(lambda: subprocess.check_call(["ip", "link", "set", "lo", "up"]))
+                balancer = namespace.call(choose_balancer().make)
+                backend = IPv4Address("127.0.0.1")
+                services = [VirtualService(IPv4Address(VIP), backend, (backend,))]
+
+                namespace.call(lambda: balancer.sync(services))
+
+                assert namespace.call(lambda: balancer.sync(services, verify=True)) == 0
+                namespace.call(balancer.close)
 
     def test_a_draining_backend_has_no_weight(self, bench: Bench) -> None:
         bench.sync(bench.service("one"))

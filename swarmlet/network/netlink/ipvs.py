@@ -12,6 +12,7 @@ import re
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import IPv4Address
@@ -199,9 +200,9 @@ def idle_tcp_seconds() -> int:
 def has_settings() -> bool:
     """Whether IPVS's sysctls exist here.
 
-    False if the namespace belongs to another user namespace than the host's, as with `userns-remap`.
+    Older kernels, such as Linux 6.1, show an empty folder in a container with `userns-remap`.
     """
-    return _SETTINGS_DIRECTORY.exists()
+    return (_SETTINGS_DIRECTORY / "conntrack").exists()
 
 
 def set_estimation(*, is_on: bool) -> None:
@@ -210,9 +211,9 @@ def set_estimation(*, is_on: bool) -> None:
     Without it, the counters that are read do not advance. Since Linux 6.2, it wakes 25 times a second.
     """
     try:
-        # Older kernels than 5.16 lack the setting.
-        if (setting := _SETTINGS_DIRECTORY / "run_estimation").exists():
-            setting.write_text(str(int(is_on)))
+        # Older kernels than 5.16 lack the setting. With `userns-remap` it is read-only, and stays on.
+        with suppress(FileNotFoundError, PermissionError):
+            (_SETTINGS_DIRECTORY / "run_estimation").write_text(str(int(is_on)))
     except OSError as error:
         raise BalancerFailed(f"IPVS cannot be set up: {error}") from error
 
