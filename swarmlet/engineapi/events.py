@@ -40,7 +40,7 @@ async def stream(request: web.Request) -> web.StreamResponse:
     for filter_ in filters:
         if filter_.key not in FILTERS:
             raise InvalidArgument(f"invalid filter '{filter_.key}'")
-    since, until = moment_ns(request, "since"), moment_ns(request, "until")
+    since, until = moment_ns(request, "since"), moment_ns(request, "until") or None
     has_swarm = node_of(request).info().control_available
     if not has_swarm and engine_or_none(request) is None:
         # Raises the error that says why there are no events.

@@ -54,8 +54,7 @@ def _options(request: web.Request) -> pb.LogOptions:
         if not re.fullmatch(r"[0-9]{1,18}", tail):
             raise InvalidArgument(f'invalid value for tail: {tail}: expected a number or "all"')
         options.tail = int(tail)
-    since_ns = moment_ns(request, "since")
-    if since_ns is not None:
+    if since_ns := moment_ns(request, "since"):
         options.since.FromNanoseconds(since_ns)
     return options
 

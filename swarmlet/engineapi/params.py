@@ -67,7 +67,7 @@ def strict_flag(request: web.Request, name: str) -> bool:
 def moment_ns(request: web.Request, name: str) -> int | None:
     """A time given in seconds since 1970, with a fraction; None if it is not given."""
     text = request.query.get(name, "")
-    if text in ("", "0"):
+    if not text:
         return None
     match = _SECONDS.fullmatch(text)
     if match is None:

@@ -25,7 +25,9 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.docker_json import to_docker
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import is_terminal
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.convergence.docker_progress import DockerProgress, docker_progress
 from swarmlet.convergence.goal import monitor_of
@@ -86,13 +88,40 @@ async def inspect_task(request: web.Request) -> web.Response:
 def _to_docker_task(task: pb.Task) -> dict[str, Any]:
     document = to_docker(task)
     adapt_task_spec(document.get("Spec", {}))
+    if "DesiredState" in document:
+        document["DesiredState"] = word_of(pb.TaskState, _desired_state(task))
+    for attachment in document.get("NetworksAttachments", ()):
+        # Docker lists only the IPv4 address. Traefik would take the last one, and Prometheus each.
+        if addresses := [address for address in attachment.get("Addresses", ()) if ":" not in address]:
+            attachment["Addresses"] = addresses
     return document
+
+
+def _desired_state(task: pb.Task) -> pb.TaskState.ValueType:
+    """Returns the desired state that Docker's clients see.
+
+    A service without replicas keeps its ended tasks, which Docker deletes. swarm-cronjob would take them
+    for running ones, and skip the job for ever.
+    """
+    is_history = task.desired_state == pb.TASK_STATE_REMOVE and is_terminal(task.status.state)
+    return pb.TASK_STATE_SHUTDOWN if is_history else task.desired_state
 
 
 async def _replicas(control: ControlInterface, filters: Sequence[pb.Filter]) -> list[pb.Task]:
     """Lists tasks without the one-off ones, which proxies and Prometheus would take for replicas."""
-    response = await control.list_tasks(pb.ListTasksRequest(filters=filters))
-    return [task for task in response.tasks if not task.one_off]
+    request = pb.ListTasksRequest(filters=filters)
+    states: list[str] = []
+    for filter_ in request.filters:
+        if filter_.key == "desired-state":
+            states += map(str.lower, filter_.values)
+            if "shutdown" in states:
+                filter_.values.append("remove")
+    response = await control.list_tasks(request)
+    return [
+        task
+        for task in response.tasks
+        if not task.one_off and (not states or word_of(pb.TaskState, _desired_state(task)) in states)
+    ]
 
 
 async def _await_change(control: ControlInterface, service_id: str, view: ClientView) -> pb.Service | None:

@@ -112,3 +112,31 @@ async def test_every_log_line_has_the_frame_header_that_portainer_strips() -> No
 
         assert [line[8:] for line in output.splitlines()] == [b"one", b"two"]
         assert len(frames(output)) == 2
+
+
+async def test_traefik_gets_the_ipv4_address_of_a_task_that_also_has_ipv6() -> None:
+    service = a_web_service()
+    task = a_web_task(service)
+    task.networks_attachments[0].addresses.append("fd00::3/64")
+    async with an_api(FRONT, NODE, service, task) as api:
+        (listed,) = await api.get("/tasks")
+
+    assert listed["NetworksAttachments"][0]["Addresses"] == ["10.0.1.3/24"]
+
+
+async def test_swarm_cronjob_sees_the_ended_task_of_a_service_without_replicas_as_shut_down() -> None:
+    """With `skip-running`, it skips a job that has a task in any other desired state."""
+    service = a_web_service()
+    ended, stopping = a_web_task(service), a_web_task(service)
+    ended.id, ended.status.state, stopping.id = "ended", pb.TASK_STATE_COMPLETE, "stopping"
+    ended.desired_state = stopping.desired_state = pb.TASK_STATE_REMOVE
+
+    async with an_api(FRONT, NODE, service, ended, stopping) as api:
+
+        async def states(**filters):
+            return {task["ID"]: task["DesiredState"] for task in await api.get("/tasks", **filters)}
+
+        assert await states() == {"ended": "shutdown", "stopping": "remove"}
+        assert await states(filters=as_go(desired_state="shutdown")) == {"ended": "shutdown"}
+        assert await states(filters=as_go(desired_state="remove")) == {"stopping": "remove"}
+        assert (await api.get("/tasks/ended"))["DesiredState"] == "shutdown"

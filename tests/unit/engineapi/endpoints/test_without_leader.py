@@ -16,7 +16,9 @@ UNAVAILABLE = NotManagerControl(MANAGER_NOT_READY)
 async def api(tmp_path):
     with mock_engine(tmp_path / "engine.sock") as engine:
         engine.answers["GET /networks"] = lambda request: request.say(200, [{"Name": "mine", "Id": "f" * 64}])
-        engine.answers["GET /events"] = lambda request: request.stream(b'{"Type": "container"}\n')
+        engine.answers["GET /events"] = lambda request: request.stream(
+            b'{"Type": "container"}\n' if "since=" in request.path else b""
+        )
         async with an_api(a_network("front"), runtime="docker", engine_url=engine.url) as api:
             api.node.control = lambda options: api.fixture.control if options.may_be_stale else UNAVAILABLE
             yield api
@@ -30,8 +32,9 @@ async def test_networks_are_listed_from_the_managers_local_state(api):
     assert [network["Name"] for network in await api.get("/networks")] == ["mine"]
 
 
-async def test_past_events_are_listed(api):
+@pytest.mark.parametrize("since", ["1", "0"])
+async def test_past_events_are_listed(api, since):
     async with asyncio.timeout(10):
-        found = await api.get("/events", since="1", until=str(int(NOW.timestamp())))
+        found = await api.get("/events", since=since, until=str(int(NOW.timestamp())))
 
     assert found == {"Type": "container"}
