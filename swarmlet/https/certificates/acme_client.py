@@ -142,7 +142,9 @@ class AcmeSession:
             raise OrderRejected(
                 f"{self._host} offers no {'DNS' if by_dns else 'HTTP'} challenge for the name"
             )
-        self._client.answer_challenge(challenge, challenge.chall.response(self._key))
+        # Let's Encrypt keeps a challenge pending while it validates it, and refuses a second answer.
+        with suppress(errors.ConflictError):
+            self._client.answer_challenge(challenge, challenge.chall.response(self._key))
 
     def _unanswered(self, url: str) -> dict[type, messages.ChallengeBody]:
         """The challenges of an authorization by their kind; none once one of them has been answered."""

@@ -217,3 +217,34 @@ async def test_without_a_configured_resolver_names_use_the_hosts_resolver(leader
 
     # Nothing listens at ::1.
     assert SWARM in check.addresses and (check.may_work or not check.problem)
+
+
+async def test_a_challenge_that_stays_pending_and_refuses_a_second_answer_is_polled(leader, pebble):
+    """Let's Encrypt does so while it validates. Pebble shows "processing" instead."""
+    answers = []
+
+    def validate_slowly(path, forward):
+        response = forward()
+        is_validating = len(answers) == 1
+        if path.startswith("/chalZ/") and b"badNonce" not in response.body:
+            answers.append(path)
+            if is_validating:
+                nonce = next(header for header in response.headers if header[0] == "Replay-Nonce")
+                return problem(409, "conflict", "a validation is under way", nonce)
+        elif is_validating and response.status == 200 and path.startswith(("/authZ/", "/my-order/")):
+            body = json.loads(response.body) | {"status": "pending"}
+            for challenge in body.get("challenges", ()):
+                challenge["status"] = "pending"
+            return response._replace(body=json.dumps(body).encode())
+        return response
+
+    name = "slow.example.com"
+    pebble.point(name, SWARM)
+    pebble.intercept = validate_slowly
+    await leader.route(name)
+
+    await leader.until(
+        lambda: leader.certificate(name).failure.count or leader.certificate(name).issued.names
+    )
+
+    assert (leader.certificate(name).failure.message, len(answers)) == ("", 2)
