@@ -18,8 +18,6 @@ KIND_TRAILER = "swarmlet-error-kind"
 """On an error that callers must tell from others with its code: its `SwarmletError.kind`."""
 TASKS_STOPPING = "tasks-stopping"
 """The kind of the refusal to remove a network that only stopping tasks still use."""
-TASKS_STOPPING_SECONDS = 60.0
-"""How long the removal waits for them, if its caller does."""
 
 DESCRIPTION_BYTES_MAX = 512 << 10
 """Managers of every release refuse a node whose description is larger."""

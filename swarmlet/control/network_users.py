@@ -8,11 +8,14 @@ from contextlib import suppress
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.taskstate import is_to_run
-from swarmlet.api.wire import TASKS_STOPPING, TASKS_STOPPING_SECONDS
+from swarmlet.api.wire import TASKS_STOPPING
 from swarmlet.control.references import find_named
+from swarmlet.rules.tasks.stop_settings import grace_period_ns, request_wait_ns
 from swarmlet.store.in_use import describe_other_user, describe_rollback, describe_task, name_of
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
+
+_OVERDUE_SECONDS = 60.0
 
 
 class TasksStopping(FailedPrecondition):
@@ -57,9 +60,13 @@ def check_unused(view: Tables, network: pb.Network) -> None:
 
 
 async def wait_for_stopping_tasks(store: Store, reference: str, timeout_seconds: float) -> None:
-    """Waits while only stopping tasks block the network's removal, for a minute at most."""
+    """Waits while only stopping tasks block the network's removal, until their kill is well overdue."""
+    if not _awaits_tasks(store.view, reference):
+        return
+    tasks = store.view.tasks.find("network", find_named(store.view.networks, reference).id)
+    stop_seconds = max(request_wait_ns(task) + grace_period_ns(task) for task in tasks) / 1e9
     with suppress(TimeoutError):
-        async with asyncio.timeout(min(timeout_seconds, TASKS_STOPPING_SECONDS)):
+        async with asyncio.timeout(min(timeout_seconds, stop_seconds + _OVERDUE_SECONDS)):
             await store.until(lambda: not _awaits_tasks(store.view, reference))
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.api.wire import TASKS_STOPPING, TASKS_STOPPING_SECONDS
+from swarmlet.api.wire import TASKS_STOPPING
 from swarmlet.cli.commands.inspection import inspect
 from swarmlet.cli.commands.network.config_only import (
     config_networks,
@@ -29,6 +29,8 @@ from swarmlet.client.requests import filters_of, warn
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
 
+_REMOVAL_SECONDS_MAX = 24 * 3600.0
+"""The daemon ends its wait for stopping tasks earlier, by their grace periods."""
 _HEADERS = {
     "ID": "NETWORK ID",
     "Name": "NAME",
@@ -312,4 +314,4 @@ def _remove(client: Client, reference: str) -> None:
             raise
         warn([error.reason], "Waiting: ")
         request = pb.RemoveNetworkRequest(network_id=reference)
-        client.once(client.control.RemoveNetwork, request, TASKS_STOPPING_SECONDS + client.timeout_seconds)
+        client.once(client.control.RemoveNetwork, request, _REMOVAL_SECONDS_MAX)

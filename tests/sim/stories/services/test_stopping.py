@@ -218,7 +218,7 @@ async def remove_service_on_network(operator):
     return task.node_id
 
 
-@story(swarm, stop_seconds=45.0)
+@story(swarm, stop_seconds=200.0)
 async def test_network_rm_waits_for_the_task_of_a_removed_service_and_names_its_node(operator):
     node = await remove_service_on_network(operator)
 
@@ -241,16 +241,18 @@ async def test_remove_network_in_the_control_api_waits_for_tasks_across_a_leader
     assert operator._view.networks.by_name("back") is None
 
 
-@story(swarm, stop_seconds=200.0)
-async def test_network_rm_times_out_after_a_minute_and_prune_does_not_wait(operator):
-    node = await remove_service_on_network(operator)
-    began = operator.world.time()
+@story(swarm, stop_seconds=2000.0)
+async def test_network_rm_times_out_a_minute_after_the_kill_is_due_and_prune_does_not_wait(operator):
+    # The container outlives its kill, like one that is stuck in the kernel.
+    with mock.patch("tests.simulated.grace_period_ns", return_value=2000 * 10**9):
+        node = await remove_service_on_network(operator)
+        began = operator.world.time()
 
-    await succeeds(operator, "network prune --force")
-    assert operator.world.time() - began < 1
-    result = await operator.run("network rm back")
+        await succeeds(operator, "network prune --force")
+        assert operator.world.time() - began < 1
+        result = await operator.run("network rm back")
 
-    assert 60 <= operator.world.time() - began < 62
+    assert 30 + 300 + 60 <= operator.world.time() - began < 30 + 300 + 62
     assert result.status == 1 and f"daemon: network back is in use by task db.1 on {node}" in result.stderr
 
 
