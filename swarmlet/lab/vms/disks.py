@@ -78,6 +78,8 @@ def _link_or_copy(source: Path, target: Path) -> None:
     try:
         os.link(source, target)
     except OSError:  # on another file system
+        # An installed disk may hold a proxy's password.
+        target.touch(mode=0o600)
         shutil.copyfile(source, target)
 
 

@@ -223,3 +223,13 @@ def test_ctrl_c_or_sigterm_during_boot_leaves_no_machine_running(lab_directory, 
     assert said[0].startswith("The machines are emulated")
     assert said[-1] == "Interrupted. No machine is left running."
     assert cluster.traces(lab_directory) == []
+
+
+def test_a_cached_disk_on_another_file_system_stays_private(tmp_path, monkeypatch):
+    disk, cached = tmp_path / "installed.qcow2", tmp_path / "cache/installed-1.qcow2"
+    disk.write_text("a proxy's password")
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError("Invalid cross-device link")))
+
+    disks.keep(disk, cached)
+
+    assert (cached.read_text(), cached.stat().st_mode & 0o777) == ("a proxy's password", 0o600)
