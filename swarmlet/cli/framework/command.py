@@ -244,6 +244,8 @@ class _ParsedFlag(NamedTuple):
     described: str = ""
     before: str = ""
     """Switches that were in the same word."""
+    value: str | None = None
+    """What followed the "=" of a short flag, which click would take for part of the value."""
 
 
 def _is_flag(arg: str) -> bool:
@@ -269,7 +271,9 @@ def _checked(ctx: click.Context, args: list[str]) -> list[str]:
             _parse_long(ctx, options, arg) if arg.startswith("--") else _parse_short(ctx, options, arg)
         )
         checked += filter(None, (parsed_flag.before, parsed_flag.text))
-        if parsed_flag.needs_value:
+        if parsed_flag.value is not None:
+            checked.append(parsed_flag.value)
+        elif parsed_flag.needs_value:
             if not pending:
                 raise UsageError(f"flag needs an argument: {parsed_flag.described}", ctx)
             checked.append(pending.pop(0))
@@ -303,9 +307,10 @@ def _parse_short(ctx: click.Context, options: Mapping[str, click.Option], arg: s
         if option is None:
             raise unknown_flag(ctx, f"-{letter}", f"unknown shorthand flag: '{letter}' in {arg}")
         if not option.is_flag:
-            last = position == len(arg) - 1
-            text = arg if last or arg[position + 1] != "=" else arg[: position + 1] + arg[position + 2 :]
-            return _ParsedFlag(text, needs_value=last, described=f"'{letter}' in {arg}")
+            rest = arg[position + 1 :]
+            if rest.startswith("="):
+                return _ParsedFlag(arg[: position + 1], value=rest[1:])
+            return _ParsedFlag(arg, needs_value=not rest, described=f"'{letter}' in {arg}")
         if arg[position + 1 :].startswith("="):
             before = arg[:position] if position > 1 else ""
             return _ParsedFlag(_switch(ctx, option, f"-{letter}", arg[position + 2 :]), before=before)

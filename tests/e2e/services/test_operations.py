@@ -7,6 +7,7 @@ import subprocess
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from swarmlet.lab import cluster
 from tests.e2e.labs import Commands
@@ -15,11 +16,16 @@ COUNTER = "n=0; while :; do n=$((n+1)); echo $SWARMLET_TASK_ID $n; sleep 0.05; d
 
 
 @contextmanager
-def running(commands: Commands, node: str, *words: str) -> Iterator[subprocess.Popen[str]]:
+def running(commands: Commands, node: str, *words: str, stdin=None) -> Iterator[subprocess.Popen[str]]:
     """A command that does not end by itself, at one node."""
     environment = {**os.environ, "SWARMLET_HOST": f"unix://{commands.directory / node / 'swarmlet.sock'}"}
     process = subprocess.Popen(
-        [*cluster.program(), *words], env=environment, stdout=subprocess.PIPE, text=True, bufsize=1
+        [*cluster.program(), *words],
+        env=environment,
+        stdin=stdin,
+        stdout=subprocess.PIPE,
+        text=True,
+        bufsize=1,
     )
     try:
         yield process
@@ -42,6 +48,18 @@ def test_exec_and_stats_reach_every_node_from_any_node(healthy_lab: Commands) ->
     rows = healthy_lab.rows("service", "stats", "--no-stream", "operated")
     assert {row["Name"]: row["Node"] for row in rows} == places
     assert all(int(row["PIDs"]) >= 1 for row in rows)
+
+
+def test_exec_closes_the_commands_input_if_its_own_cannot_be_read(healthy_lab: Commands) -> None:
+    """Started from a terminal, `nohup` opens standard input only for writing."""
+    healthy_lab.create("unread", replicas=1)
+    command = ("service", "exec", "-i", "unread", "sh", "-c", "cat; echo done")
+
+    with (
+        Path(os.devnull).open("w") as unreadable,
+        running(healthy_lab, "manager1", *command, stdin=unreadable) as process,
+    ):
+        assert (process.communicate(timeout=60)[0], process.returncode) == ("done\n", 0)
 
 
 def test_followed_logs_and_events_survive_the_loss_of_the_leader(lab: Commands) -> None:

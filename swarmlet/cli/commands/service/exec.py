@@ -239,7 +239,11 @@ class Connection:
             sources.append((file or sys.stdin).fileno())
         while len(sources) > 1 or self._request.spec.tty:
             for source in select.select(sources, [], [])[0]:
-                data = os.read(source, _CHUNK_BYTES)
+                try:
+                    data = os.read(source, _CHUNK_BYTES)
+                except OSError:
+                    # Under `nohup`, standard input is only open for writing.
+                    data = b""
                 if self._can_detach and data == _DETACH_KEYS[:1]:
                     data += os.read(source, _CHUNK_BYTES)
                 if source == self._resized:

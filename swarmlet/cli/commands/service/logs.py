@@ -218,8 +218,12 @@ def _prefixes(
         return place_of(task) if task.one_off else task.slot
 
     def prefix(line: pb.LogLine) -> str:
+        nonlocal names
         key = (line.task_id, line.node_id)
         if key not in prefix_cache:
+            is_named = line.service_id in names.services and line.node_id in names.nodes
+            if not is_named and flags["follow"] and not flags["no_resolve"]:
+                names = Names.fetch(client)
             name = f"{names.service(line.service_id)}.{slot_of(line.task_id)}"
             pad = " " * (width - len(name))
             if not flags["no_task_ids"]:
@@ -237,7 +241,8 @@ def _write(line: pb.LogLine, prefix: Callable[[pb.LogLine], str], flags: Mapping
     head += prefix(line)
     if flags["details"]:
         head += ",".join(f"{key}={value}" for key, value in sorted(line.details.items())) + " "
-    click.echo(one_line(head).encode() + line.data, file=out)
+    end = b"\r" if flags["raw"] and line.has_carriage_return else b""
+    click.echo(one_line(head).encode() + line.data + end, file=out)
 
 
 def _format_timestamp(line: pb.LogLine) -> str:

@@ -260,6 +260,9 @@ def set_resources(resources: pb.ResourceRequirements, flags: Flags) -> None:
     set_given(resources.limits, flags, limits)
     set_given(resources.reservations, flags, {"reserve_cpu": "nano_cpus", "reserve_memory": "memory_bytes"})
     set_given(resources, flags, {"memory_swap": "swap_bytes", "memory_swappiness": "memory_swappiness"})
+    if flags["limit_memory"] == 0 and not flags["memory_swap"]:
+        # Swap can only be limited in addition to memory.
+        resources.ClearField("swap_bytes")
 
 
 def set_restart(task: pb.TaskSpec, flags: Flags) -> None:

@@ -134,7 +134,8 @@ def _update_container(container: pb.ContainerSpec, flags: Flags) -> None:
         _replace_items(container.command, flags["entrypoint"])
     _update_keyed(container.env, flags, "env", lambda entry: entry.partition("=")[0])
     _update_keyed(container.mounts, flags, "mount", lambda m: m.target, lambda m: (m.source, m.target))
-    _update_keyed(container.ulimits, flags, "ulimit", lambda u: u.name, lambda u: u.name)
+    ulimit_flags = {**flags, "ulimit_rm": tuple(key_values(flags["ulimit_rm"]))}
+    _update_keyed(container.ulimits, ulimit_flags, "ulimit", lambda u: u.name, lambda u: u.name)
     _update_files(container.secrets, flags, "secret")
     _update_files(container.configs, flags, "config")
     _update_set(container.groups, flags, "group")
@@ -181,11 +182,12 @@ def _update_keyed(
 
 
 def _update_files(field: MutableSequence[Any], flags: Flags, name: str) -> None:
-    """Adds and removes secrets or configs. They are removed by name; one may be in several files."""
+    """Adds and removes secrets or configs. They are removed by name or id; one may be in several files."""
     if not _touched(flags, name):
         return
-    name_of = attrgetter(f"{name}_name")
-    kept_references = [reference for reference in field if name_of(reference) not in flags[f"{name}_rm"]]
+    name_of, name_and_id = attrgetter(f"{name}_name"), attrgetter(f"{name}_name", f"{name}_id")
+    removed = set(flags[f"{name}_rm"]) - {""}
+    kept_references = [reference for reference in field if removed.isdisjoint(name_and_id(reference))]
     files = {
         (name_of(reference), reference.file.name): reference
         for reference in (*kept_references, *flags[f"{name}_add"])

@@ -644,3 +644,31 @@ def test_log_options_without_a_driver_get_a_warning(daemon: FakeDaemon, command:
 
     assert result.exit_code == 0
     assert ("--log-opt is ignored without --log-driver" in result.stderr) is (not driver)
+
+
+@pytest.mark.parametrize("flag", ["-u=", "-tu=", "--user="])
+def test_a_flag_with_an_empty_value_leaves_the_next_word_alone(daemon: FakeDaemon, flag: str) -> None:
+    container = sent(daemon, flag, "--replicas", "0", "nginx")["TaskTemplate"]["ContainerSpec"]
+
+    assert (container["Image"], container.get("User")) == ("nginx:latest", None)
+
+
+def test_a_ulimit_is_removed_with_its_value_and_a_secret_or_config_by_its_id(daemon: FakeDaemon) -> None:
+    spec = service().spec
+    container = spec.task_template.container_spec
+    container.ulimits.add(name="nofile", soft=1024, hard=1024)
+    container.secrets.add(secret_id="id1", secret_name="key")
+    container.configs.add(config_id="id2", config_name="settings")
+
+    updated = changed(daemon, spec, "--ulimit-rm", "nofile=1024", "--secret-rm", "id1", "--config-rm", "id2")
+
+    assert not {"Ulimits", "Secrets", "Configs"} & updated["TaskTemplate"]["ContainerSpec"].keys()
+
+
+def test_the_swap_limit_ends_with_the_memory_limit(daemon: FakeDaemon) -> None:
+    spec = service().spec
+    spec.task_template.resources.limits.memory_bytes = 64 << 20
+    spec.task_template.resources.swap_bytes = 32 << 20
+
+    assert "SwapBytes" in changed(daemon, spec, "--limit-memory", "1g")["TaskTemplate"]["Resources"]
+    assert "SwapBytes" not in changed(daemon, spec, "--limit-memory", "0")["TaskTemplate"]["Resources"]

@@ -195,3 +195,25 @@ def test_the_logs_of_a_service_with_a_terminal_carry_task_and_node_too(daemon: F
     result = daemon.run("service", "logs", "--no-task-ids", "web")
 
     assert (result.exit_code, result.stdout) == (0, "web.1@one    | doors open\n")
+
+
+def test_raw_logs_keep_carriage_returns(daemon: FakeDaemon) -> None:
+    daemon.services[SERVICE_ID] = service()
+    lines = [pb.LogLine(service_id=SERVICE_ID, data=b"id,name", has_carriage_return=True)]
+    daemon.logs = [pb.ServiceLogsResponse(lines=lines)]
+
+    assert daemon.run("service", "logs", "--raw", "web").stdout_bytes == b"id,name\r\n"
+
+
+def test_followed_logs_name_a_node_and_a_service_that_came_later(daemon: FakeDaemon) -> None:
+    daemon.services[SERVICE_ID] = service()
+
+    def responses():
+        daemon.nodes = [node(1, "late")]
+        daemon.services["later"] = pb.Service(id="later", spec=pb.ServiceSpec(name="api"))
+        line = pb.LogLine(service_id="later", node_id=NODE_IDS[0], data=b"hello")
+        yield pb.ServiceLogsResponse(lines=[line])
+
+    daemon.logs = responses()
+
+    assert daemon.run("service", "logs", "-f", "--no-task-ids", "web").stdout == "api.0@late    | hello\n"
