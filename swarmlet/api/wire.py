@@ -55,3 +55,8 @@ TICK_NS = 100_000_000
 ELECTION_TICKS = 10
 """The default, and the least that has an effect."""
 ELECTION_TICKS_MAX = 100
+ALREADY_IN_SWARM = (
+    'This node is already part of a swarm. Use "swarmlet swarm leave" '
+    "to leave this swarm and join another one."
+)
+"""Docker's words. `node add` recognizes them, also from daemons of 0.11."""

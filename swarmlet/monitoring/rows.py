@@ -66,6 +66,8 @@ def node_row(node: pb.Node) -> Row:
         "specVersion": spec_version(node),
         "name": node.spec.name or described.hostname or node.id,
         "role": word_of(pb.NodeRole, node.spec.role),
+        "hasVote": node.HasField("manager_status"),
+        "managerSince": seconds(node.manager_since),
         "state": word_of(pb.NodeState, node.status.state),
         "availability": word_of(pb.NodeAvailability, node.spec.availability),
         "message": node.status.message,

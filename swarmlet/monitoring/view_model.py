@@ -31,7 +31,7 @@ from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.problems.images import image_problems, mixed_builds_problem
 from swarmlet.monitoring.problems.jobs import job_problem
-from swarmlet.monitoring.problems.managers import manager_problems
+from swarmlet.monitoring.problems.managers import manager_problems, managers_since, with_replaced_managers
 from swarmlet.monitoring.problems.memory import (
     OomProblems,
     ignored_limits_problems,
@@ -326,7 +326,11 @@ class ViewModel:
         tasks = self._rows["task"].values() if lost else ()
         running = Counter(task.get("node") for task in tasks if task["state"] == "running")
         of_nodes = [problems.node_problem(node, running[node["id"]], now) for node in lost]
-        down = [with_dates(problem, nodes[problem.id], self.standing, now) for problem in of_nodes if problem]
+        replaced_at = managers_since(nodes.values()) if lost else 0
+        down = [
+            with_replaced_managers(problem, nodes[problem.id], replaced_at) for problem in of_nodes if problem
+        ]
+        down = [with_dates(problem, nodes[problem.id], self.standing, now) for problem in down]
         names = {node["id"]: node["name"] for node in nodes.values()}
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)

@@ -44,8 +44,9 @@ def no_response(managers: Sequence[str], seconds: float, now: datetime) -> str:
     """Returns the warning for a worker that has not reached the leader for `seconds`."""
     return (
         f"This node has not reached the leader of its swarm for {span(seconds)} "
-        f"(managers tried: {', '.join(managers)}). Its tasks keep running, and it reconnects by "
-        'itself. "swarmlet node ls" on a manager tells whether a majority of the managers is lost, '
-        f"and how to recover. If they are well, check the network, and this machine's clock, which shows "
+        f"(managers tried: {', '.join(managers)}). Its tasks keep running, and it keeps trying. "
+        '"swarmlet node ls" on a manager tells whether a majority of the managers is lost, and how to '
+        'recover. If other nodes are the managers now, run the command of "swarmlet swarm join-token worker" '
+        "here: this node keeps its id. Otherwise check the network, and this machine's clock, which shows "
         f"{now:%Y-%m-%d %H:%M %Z}."
     )

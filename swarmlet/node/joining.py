@@ -1,6 +1,7 @@
 """A joining node's calls to the managers: it gets an identity, and gives that back if the join fails.
 
-A node whose certificate has expired joins its own swarm in the same way, and keeps its identity.
+A member that cannot reach its swarm by itself joins it in the same way. It proves that it has its key, and
+keeps its id and its role.
 """
 
 from __future__ import annotations
@@ -71,18 +72,22 @@ def refuse_old_swarm(response: pb.IssueCertificateResponse) -> None:
 
 
 def is_return(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> bool:
-    """Whether the node's certificate has expired, and the join token is for the node's own swarm.
+    """Whether the join token is for the node's own swarm, and the node needs the join to reach it.
 
-    Raises InvalidArgument for a malformed token.
+    It does if its certificate has expired, or if it has no session and does not know that manager. Raises
+    InvalidArgument for a malformed token or address.
     """
-    if not swarm.has_expired or swarm.error:
+    if swarm.error or (swarm.is_connected and not swarm.has_expired):
+        return False
+    is_known = split_address(request.remote_address) in map(split_address, swarm.membership.managers)
+    if is_known and not swarm.has_expired:
         return False
     roots = [join_certificates([root]) for root in split_certificates(swarm.identity.root_pem)]
     return tokens.parse(request.token).digest in map(root_digest, roots)
 
 
 async def rejoin(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
-    """Renews the node's expired certificate with a join token, keeping its id. Raises SwarmletErrors."""
+    """Renews the node's certificate with a join token, keeping its id. Raises SwarmletErrors."""
     await swarm.rejoin(request.remote_address, request.token)
     identity = swarm.identity
     response = pb.SwarmJoinResponse(

@@ -18,6 +18,7 @@ from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
+from swarmlet.api.wire import ALREADY_IN_SWARM
 from swarmlet.ca import unlockkey
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
@@ -46,11 +47,6 @@ from swarmlet.util.task_set import TaskSet, run_to_completion
 
 if TYPE_CHECKING:
     from swarmlet.node.manager.manager import Manager
-
-ALREADY_IN_SWARM = (
-    'This node is already part of a swarm. Use "swarmlet swarm leave" '
-    "to leave this swarm and join another one."
-)
 
 NOT_PART_OF_A_SWARM = "This node is not part of a swarm"
 

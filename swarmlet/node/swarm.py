@@ -45,6 +45,7 @@ from swarmlet.node.host.advertise import address_from_here, listen_address
 from swarmlet.node.host.networks import network_of, table_file
 from swarmlet.node.host.runtimes import memory_meter, start_cleanup, why_unresponsive
 from swarmlet.node.process.memory import trim_periodically
+from swarmlet.node.referrals import KnownMembers, Referrals
 from swarmlet.node.role import RETRY_SECONDS, RoleFollower
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.node.security.copies import CopyMark, OriginalAnswers, answers_at
@@ -138,6 +139,19 @@ class SwarmNode:
             rng=rng,
             known_otherwise=self._known_managers,
         )
+        self._members = KnownMembers(
+            tables=table_file(state, self.network.table_after_reboot),
+            path=state.worker / "members.json",
+            node_id=identity.node_id,
+            port=split_address(membership.advertise_addr)[1],
+        )
+        self._referrals = Referrals(
+            identity=lambda: self.identity,
+            listen_addr=self._config.listen_addr,
+            members=self._members,
+            session_managers=lambda: self._link.addresses if self.is_connected else (),
+            cut_off_seconds=lambda: self.agent.cut_off_seconds,
+        )
         self._runtime = runtime
         self.routers = Routers(HookRelay(self._link.call_hook), now)
         self.agent = Agent(
@@ -150,7 +164,7 @@ class SwarmNode:
             journal=FileTaskStore(state.worker / "tasks"),
             hooks=self.routers,
             pipe_output=pipe_dump,
-            tables=table_file(state, self.network.table_after_reboot),
+            tables=self._members,
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),
             certificate_dates=lambda: (self.identity.not_before, self.identity.not_after),
@@ -210,6 +224,7 @@ class SwarmNode:
             return
         self._spawn(self._run_agent(), "agent")
         self._spawn(self._role.run(), "role")
+        self._spawn(self._referrals.run(), "referrals")
         self._spawn(self._renewer.run(), "certificate")
         self._spawn(self._save_managers_loop(), "notes")
         self._spawn(trim_periodically(lambda: self.manager is None), "memory")
@@ -308,6 +323,7 @@ class SwarmNode:
 
     async def _tear_down(self) -> None:
         """Stops the manager, and removes this node's tasks and networks."""
+        await cancel(*(task for task in self._tasks if task.get_name() == "referrals"))
         manager, self.manager = self.manager, None
         if manager is not None:
             await run_to_completion(manager.stop())
@@ -443,6 +459,7 @@ class SwarmNode:
         try:
             # First: with an expired certificate, a copy could not find out that its original answers.
             await self._renewer.sign_if_invalid(manager.sign_own_certificate)
+            await self._referrals.release_port()
             await manager.start()
         except BaseException:
             await run_to_completion(manager.stop())
@@ -484,7 +501,7 @@ class SwarmNode:
         self._role.manager_ended()
 
     async def rejoin(self, address: str, token: str) -> None:
-        """Renews the expired certificate with a join token, at `address`. Raises SwarmletErrors."""
+        """Renews the certificate with a join token at `address`, and saves the managers. Raises."""
         managers = await self._renewer.rejoin(address, token)
         # All the managers that this node knew may have been replaced.
         self.remember(replace(self.membership, managers=tuple(managers)))
@@ -559,7 +576,7 @@ class SwarmNode:
     def _known_managers(self) -> Sequence[str]:
         manager = self.manager
         addresses = (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
-        return (*addresses, *self.membership.managers)
+        return (*addresses, *self.membership.managers, *self._referrals.managers)
 
     def _managers_changed(self, addresses: Sequence[str]) -> None:
         if set(addresses) != set(self.membership.managers):
@@ -594,6 +611,7 @@ class SwarmNode:
     def _session_changed(self, info: pb.SessionInfo) -> None:
         """Handles the leader's information about this node, at the start of a session and after changes."""
         self._renewer.follow(info)
+        self._members.managers = info.managers
         if self.image_cleanup is not None and info.HasField("image_cleanup"):
             self.image_cleanup.configure(info.image_cleanup)
         self._leader_generation = info.generation

@@ -19,6 +19,7 @@ from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import AmbiguousAddress
+from swarmlet.api.wire import ALREADY_IN_SWARM
 from swarmlet.client import contexts
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, DaemonError, NotFound, fail_with, failures_of
@@ -333,21 +334,26 @@ def _enroll(
             node_id = _join(client, connect(options, host), role or "worker", request)
         else:
             node_id = host.membership.node_id
-            _rejoin_if_expired(client, options, host, client.get(pb.Node, node_id))
+            _rejoin_if_down(client, options, host, client.get(pb.Node, node_id))
         return _settle(client, host, node_id, is_manager=role == "manager", former_nodes=former_nodes)
 
 
-def _rejoin_if_expired(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
-    """Joins the node again if its certificate has expired, which renews the certificate."""
+def _rejoin_if_down(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
+    """Joins a member again that is not Ready, which renews its certificate and tells it the managers."""
     from swarmlet.rules.nodes.departure import down_cause
 
     if node.status.state == pb.NODE_STATE_READY:
         return
     daemon = connect(options, host)
-    if daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).certificate_expired:
-        is_manager = node.spec.role == pb.NODE_ROLE_MANAGER or node.HasField("manager_status")
+    is_manager = node.spec.role == pb.NODE_ROLE_MANAGER or node.HasField("manager_status")
+    try:
         _join(client, daemon, "manager" if is_manager else "worker", pb.SwarmJoinRequest())
-    elif down_cause(node) == pb.DOWN_CAUSE_CERTIFICATE_EXPIRED and _lacks_session(options, host):
+        return
+    except CliError as error:
+        # Only the daemon knows whether it needs the join.
+        if ALREADY_IN_SWARM not in str(error):
+            raise
+    if down_cause(node) == pb.DOWN_CAUSE_CERTIFICATE_EXPIRED and _lacks_session(options, host):
         raise Refused(
             "its certificate has expired, and its daemon does not renew that. If its clock is behind, set "
             f'it. If it runs 0.6 or older, run "swarmlet -H {host.destination.url} swarm leave --force", and '

@@ -163,7 +163,9 @@ class CertificateAuthority:
         except PermissionDenied as error:
             raise PermissionDenied(f"{error.message}: {_JOIN_ANEW}") from None
         if self.now() > leaf.not_valid_after_utc:
-            self._check_expired(node, leaf, request.renewal.token)
+            _check_expired(node, leaf, has_token=bool(request.renewal.token))
+        if request.renewal.token:
+            self._check_token(node, request.renewal.token)
         role = self._role_of(node) if proven_role == pb.NODE_ROLE_MANAGER else proven_role
         renewed = await self._renew(node, role, request.csr_pem, request.feature_level)
         return pb.IssueCertificateResponse(
@@ -175,31 +177,13 @@ class CertificateAuthority:
             manager_addresses=[manager.address for manager in self.managers()],
         )
 
-    def _check_expired(self, node: pb.Node, leaf: x509.Certificate, token: str) -> None:
-        """Raises unless the node may renew this expired certificate.
-
-        A node gets a new key with each certificate, so an earlier one may come from an old copy of its disk.
-        A later one than it has reported was signed just before the node went off.
-        """
-        reported = reported_expiry(node)
-        if reported is not None and leaf.not_valid_after_utc < reported:
-            raise PermissionDenied(f"node {node.id} has had a newer certificate than this one: {_JOIN_ANEW}")
-        role = self._role_of(node)
-        if token:
-            approved = tokens.role_for(token, require_cluster(self.store.view).join_tokens)
-            if approved is None:
-                raise PermissionDenied(_INVALID_TOKEN)
-            if role == pb.NODE_ROLE_MANAGER and approved != role:
-                raise PermissionDenied(f"node {node.id} is a manager, and needs the managers' join token")
-            return
-        remaining_grace = grace_left(node)
-        if remaining_grace is None and reported is not None:
-            raise Unavailable("the leader has not yet recorded that the certificate has expired")
-        if not remaining_grace:
-            raise PermissionDenied(
-                f"node {node.id} was away for too long while the swarm ran. To bring it back as it was, run "
-                '"swarmlet swarm join" with a join token on it, or "swarmlet node add USER@HOST"'
-            )
+    def _check_token(self, node: pb.Node, token: str) -> None:
+        """Raises PermissionDenied unless the join token approves this member's return. It gives no role."""
+        approved = tokens.role_for(token, require_cluster(self.store.view).join_tokens)
+        if approved is None:
+            raise PermissionDenied(_INVALID_TOKEN)
+        if self._role_of(node) == pb.NODE_ROLE_MANAGER and approved != pb.NODE_ROLE_MANAGER:
+            raise PermissionDenied(f"node {node.id} is a manager, and needs the managers' join token")
 
     def _member(self, node_id: str, cluster_id: str) -> pb.Node:
         """Returns the node. Raises PermissionDenied if it is not in this cluster."""
@@ -273,6 +257,27 @@ class CertificateAuthority:
                 transaction.create(node)
 
         await self.store.update(create)
+
+
+def _check_expired(node: pb.Node, leaf: x509.Certificate, *, has_token: bool) -> None:
+    """Raises unless the node may renew this expired certificate. The caller checks the token.
+
+    A node gets a new key with each certificate, so an earlier one may come from an old copy of its disk.
+    A later one than it has reported was signed just before the node went off.
+    """
+    reported = reported_expiry(node)
+    if reported is not None and leaf.not_valid_after_utc < reported:
+        raise PermissionDenied(f"node {node.id} has had a newer certificate than this one: {_JOIN_ANEW}")
+    if has_token:
+        return
+    remaining_grace = grace_left(node)
+    if remaining_grace is None and reported is not None:
+        raise Unavailable("the leader has not yet recorded that the certificate has expired")
+    if not remaining_grace:
+        raise PermissionDenied(
+            f"node {node.id} was away for too long while the swarm ran. To bring it back as it was, run "
+            '"swarmlet swarm join" with a join token on it, or "swarmlet node add USER@HOST"'
+        )
 
 
 def _manager_lock(cluster: pb.Cluster, role: pb.NodeRole.ValueType) -> pb.ManagerLock | None:

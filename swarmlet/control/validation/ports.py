@@ -96,12 +96,14 @@ def _check_own_ports(view: Tables, routed: set[_Port]) -> None:
         return
     for node in view.nodes.find("manager", True):
         _, cluster_port = split_address(node.manager_status.addr)
-        for port in (cluster_port, *tls_ports(cluster_port)):
+        join_ports = tls_ports(cluster_port)
+        for port in (cluster_port, *join_ports):
             if (pb.PORT_PROTOCOL_TCP, port) in routed:
                 name = node.description.hostname or node.id
+                # Workers listen on the join port too.
+                way_out = "" if port == join_ports[0] else ", or this one with mode=host on other nodes"
                 raise InvalidArgument(
-                    f"port '{port}' is already in use by manager '{name}'; "
-                    "publish another one, or this one with mode=host on other nodes"
+                    f"port '{port}' is already in use by manager '{name}'; publish another one{way_out}"
                 )
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.control.serving.quorum_errors import as_problem_reason
@@ -56,6 +57,24 @@ def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Proble
         title = f"Manager {names.get(node_id, node_id)} cannot be reached by the others"
         more = f"{spare} more can be lost before nothing can be changed."
         yield Problem(WARNING, "manager", node_id, title, more, advice=remedy, follows={node_id: Fault.DOWN})
+
+
+def managers_since(nodes: Iterable[Row]) -> float:
+    """Returns when the longest-serving manager got its vote; 0 if that is not known."""
+    return min((node["managerSince"] for node in nodes if node["hasVote"]), default=0)
+
+
+def with_replaced_managers(problem: Problem, node: Row, replaced_at: float) -> Problem:
+    """Adds to a silent node's problem that it may know none of the managers, if all have come since."""
+    if not node["isSilent"] or node["downCause"] == "certificate-expired" or node["since"] >= replaced_at:
+        return problem
+    reason = "All managers were replaced since it was last heard of, so it may not find them."
+    remedy = (
+        'If its daemon runs, "swarmlet node add USER@HOST" brings it back as it was, and so does the command '
+        f'of "swarmlet swarm join-token {node["role"]}" there. Otherwise: '
+    )
+    group = problem.group and problem.group._replace(advice=remedy + problem.group.advice, reason=reason)
+    return replace(problem, reason=f"{problem.reason}\n{reason}", advice=remedy + problem.advice, group=group)
 
 
 def _broken_link_problem(standing: Row, names: Mapping[str, str]) -> Problem:

@@ -183,7 +183,7 @@ class Manager:
         self._now = now
         self._authority = default_dependencies(config.acme_directory)
         self._check_tag: CheckTag = check_tag
-        self._membership_reconciler = MembershipReconciler(self.store, self.raft)
+        self._membership_reconciler = MembershipReconciler(self.store, self.raft, self._clock.now)
         self._interceptor = RoleInterceptor(
             cluster_id=identity().cluster_id,
             is_removed=self._peer_roles.is_removed,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence, Set
+from datetime import datetime
 from typing import Any, cast
 
 import grpc
@@ -183,7 +184,8 @@ class MembershipReconciler:
     demoted nodes from the raft group as soon as the remaining managers have a majority without them.
     """
 
-    def __init__(self, store: Store, raft: RaftNode) -> None:
+    def __init__(self, store: Store, raft: RaftNode, now: Callable[[], datetime]) -> None:
+        self._now = now
         self._store = store
         self._raft = raft
         self._postponed: set[str] = set()
@@ -223,6 +225,8 @@ class MembershipReconciler:
                 changed.ClearField("manager_status")
                 if desired is not None:
                     changed.manager_status.CopyFrom(desired)
+                if current is None:
+                    changed.manager_since.FromDatetime(self._now())
 
     def _status_of(
         self, node_id: str, addresses: dict[str, str], reachable: frozenset[str]

@@ -144,7 +144,7 @@ class CertificateRenewer:
                 await self._replace_invalid()
 
     async def rejoin(self, address: str, token: str) -> Sequence[str]:
-        """Renews an expired certificate with a join token; returns the managers' addresses. Raises."""
+        """Renews the certificate with a join token; returns the managers' addresses. Raises."""
         async with self._changing:
             return await self._renew_by_proof(address, token)
 

@@ -197,7 +197,7 @@ class Swarm:
         if not node.is_member:
             return DENIED
         if probe.port in MANAGER_PORTS:
-            is_open = node.is_manager and node.has_daemon and probe.protocol == "tcp"
+            is_open = (node.is_manager or probe.port == 2378) and node.has_daemon and probe.protocol == "tcp"
             # As in Docker, the default `--listen-addr 0.0.0.0:2377` includes IPv6 for that port.
             return {HANDSHAKE} if is_open and (probe.address.version == 4 or probe.port == 2377) else DENIED
         if probe.port in RELAY_PORTS:

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from click.testing import CliRunner
 
 from swarmlet.api import pb
+from swarmlet.api.wire import ALREADY_IN_SWARM
 from swarmlet.cli.root import cli
 from swarmlet.client import contexts
 from swarmlet.client.client import Client
@@ -19,6 +20,7 @@ from swarmlet.client.options import GlobalOptions
 from swarmlet.client.remote import session
 from swarmlet.provision import waiting
 from swarmlet.provision.host import Host, Login, Membership
+from swarmlet.transport.ttrpc.blocking import CallFailed, StatusCode
 from tests.builders import NOW, a_node, an_id
 from tests.unit.control.fakes import member
 
@@ -36,7 +38,8 @@ class Server:
     node_id: str = ""
     is_installed: bool = False
     volumes: list = field(default_factory=list)
-    has_expired: bool = False
+    needs_join: bool = False
+    """Whether it is a member whose certificate has expired, or which has lost its managers."""
     renewed_with: str = ""
     state: str = "active"
 
@@ -115,8 +118,10 @@ class Servers:
 
     def join(self, address, request):
         server, tokens = self.by_address[address], self.cluster.view.cluster().join_tokens
-        if server.has_expired:
-            server.has_expired, server.renewed_with = False, request.token
+        if server.node_id:
+            if not server.needs_join:
+                raise CallFailed(StatusCode.UNAVAILABLE, ALREADY_IN_SWARM)
+            server.needs_join, server.renewed_with = False, request.token
             self.consensus.reached |= {server.node_id}
             self.change(partial(_set_ready, server.node_id))
             return pb.SwarmJoinResponse()
@@ -206,11 +211,7 @@ class _Client(Client):
         if not self._destinations:
             raise CannotConnect("No route to host")
         self.local = SimpleNamespace(
-            Info=lambda *_, **__: pb.SwarmInfoResponse(
-                node_id=self._node_id,
-                control_available=self._votes,
-                certificate_expired=servers.by_address[self.remote.host].has_expired,
-            ),
+            Info=lambda *_, **__: pb.SwarmInfoResponse(node_id=self._node_id, control_available=self._votes),
             Join=lambda request, **_: servers.join(self.remote.host, request),
             Leave=lambda *_, **__: servers.leave(self.remote.host),
         )

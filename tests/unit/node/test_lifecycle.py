@@ -18,6 +18,7 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca.identity import Identity
 from swarmlet.node import joining, lifecycle
 from swarmlet.node.config import DaemonConfig
@@ -377,7 +378,9 @@ def a_node_that_joins(
     node = make_node(config)
 
     async def certified(*_: object, **__: object) -> tuple[Identity, pb.IssueCertificateResponse]:
-        return Cluster().manager("n1"), pb.IssueCertificateResponse(manager_addresses=["10.0.0.1:2377"])
+        return Cluster().manager("n1"), pb.IssueCertificateResponse(
+            manager_addresses=["10.0.0.1:2377"], feature_level=FEATURE_LEVEL
+        )
 
     async def decide(_: DaemonConfig) -> RuntimeChoice:
         return RuntimeChoice("process", "it was asked for")

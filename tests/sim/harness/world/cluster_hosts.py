@@ -264,7 +264,7 @@ class SimManager(Manager):
         )
         self.control = ForwardingControl(self._control, consensus=self.raft, connect=self._stub_of, rng=rng)
         self._outages = deque()
-        self._membership_reconciler = MembershipReconciler(self.store, self.raft)
+        self._membership_reconciler = MembershipReconciler(self.store, self.raft, self._clock.now)
 
     async def take_part(self) -> None:
         await asyncio.gather(self.raft.run(), self._relay.run(), self._follow_leadership())

@@ -78,10 +78,10 @@ def test_an_unfinished_joins_node_entry_is_neither_awaited_nor_mistaken_for_the_
 
 
 @pytest.mark.parametrize(("role", "token"), [(WORKER, "worker"), (MANAGER, "manager")])
-def test_a_member_with_an_expired_certificate_rejoins_under_its_id_with_its_roles_token(servers, role, token):
+def test_a_member_that_cannot_return_alone_rejoins_under_its_id_with_its_roles_token(servers, role, token):
     servers.node(1), servers.node(2)
     node = servers.node(3, role, is_down=True, labels={"disk": "ssd"})
-    server = servers.by_address["10.0.0.3"] = Server("node3", node.id, is_installed=True, has_expired=True)
+    server = servers.by_address["10.0.0.3"] = Server("node3", node.id, is_installed=True, needs_join=True)
 
     result = servers.run("node add root@10.0.0.3")
 

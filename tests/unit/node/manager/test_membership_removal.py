@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.node.manager.membership import MembershipReconciler
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store, Transaction
-from tests.builders import make_store
+from tests.builders import NOW, make_store
 from tests.unit.raft.managers import eventually, managers
 
 MANAGER, WORKER = pb.NODE_ROLE_MANAGER, pb.NODE_ROLE_WORKER
@@ -27,7 +27,7 @@ async def test_a_demoted_manager_keeps_its_vote_until_the_others_are_back(tmp_pa
         await group.stop(lost)
         await eventually(lambda: lost not in leader.node.reachable())
         store = make_store(*(pb.Node(id=i, spec=pb.NodeSpec(role=role)) for i, role in roles.items()))
-        reconciler = MembershipReconciler(store, leader.node)
+        reconciler = MembershipReconciler(store, leader.node, lambda: NOW)
         keeping = asyncio.create_task(reconciler.run())
 
         def voters() -> set[str]:
@@ -71,7 +71,7 @@ async def test_a_node_that_is_promoted_again_while_another_is_removed_keeps_its_
     store = make_store(*(pb.Node(id=i, spec=pb.NodeSpec(role=role)) for i, role in roles.items()))
     raft = Removing(store, promoted="c")
 
-    await MembershipReconciler(store, cast(RaftNode, raft))._remove_demoted()
+    await MembershipReconciler(store, cast(RaftNode, raft), lambda: NOW)._remove_demoted()
 
     assert raft.removed == ["b"]
 
