@@ -1,11 +1,13 @@
 """How the official images of PostgreSQL, MySQL and MariaDB are backed up if the user chose no method. Pure.
 
 A copy of a running server's files may be unusable, so the server is dumped. The service's project folders
-and read-only volumes are still saved as files, and so is the database while its service is stopped.
+and read-only volumes are still saved as files, and so is the database while its service is stopped,
+or if its dump fails.
 """
 
 from __future__ import annotations
 
+import re
 from copy import deepcopy
 
 from swarmlet.api import pb
@@ -18,6 +20,7 @@ from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.volumes import local_mounts
 
 STOP_ADVICE = 'set "stop: true" in its backup, or use --backup-stop'
+_RANDOM_ROOT_PASSWORD = re.compile(r"(MYSQL|MARIADB)_RANDOM_ROOT_PASSWORD=.")
 
 
 def backup_policy(spec: pb.ServiceSpec) -> pb.BackupPolicy:
@@ -32,6 +35,12 @@ def backup_policy(spec: pb.ServiceSpec) -> pb.BackupPolicy:
 def is_dumped_by_default(spec: pb.ServiceSpec) -> bool:
     """Whether the service is an official database without a method, and one dump restores all its data."""
     return bool(_official_database(spec)) and not why_no_default_dump(spec)
+
+
+def dump_replaces_files(spec: pb.ServiceSpec) -> bool:
+    """Whether the default dump has all databases. With a random root password, it has only the user's."""
+    variables = spec.task_template.container_spec.env
+    return is_dumped_by_default(spec) and not any(map(_RANDOM_ROOT_PASSWORD.match, variables))
 
 
 def why_no_default_dump(spec: pb.ServiceSpec) -> str:

@@ -16,6 +16,10 @@ require_own_server() {
   host=$(sql -d template1 -c "SELECT pg_read_file('/proc/sys/kernel/hostname', 0, 255)")
   require_own "$host"
 }
+# Prints the option of DROP DATABASE that ends other sessions, if the server has it.
+drop_option() {
+  sql -d template1 -c "SELECT ' (FORCE)' WHERE current_setting('server_version_num')::int >= 130000"
+}
 # Prints the last entry of each setting in the data directory's files.
 settings() {
   sql -d template1 <<'END'
@@ -98,9 +102,9 @@ if [ -n "$(sql -d template1 -c "SELECT 1 FROM pg_settings WHERE name = 'cron.lau
   echo "$no_cron_jobs" >>"$(data_directory)/postgresql.auto.conf"
   sql -d template1 -c 'SELECT pg_reload_conf()' >/dev/null
 fi
-sql -d template1 <<'END'
+sql -d template1 -v force="$(drop_option)" <<'END'
 SET default_transaction_read_only = off;
-SELECT format('ALTER DATABASE %I IS_TEMPLATE false', datname), format('DROP DATABASE %I (FORCE)', datname)
+SELECT format('ALTER DATABASE %I IS_TEMPLATE false', datname), format('DROP DATABASE %I%s', datname, :'force')
   FROM pg_database WHERE datname NOT IN ('template0', 'template1') \gexec
 SELECT format('DROP TABLESPACE %I', spcname) FROM pg_tablespace WHERE spcname !~ '^pg_' \gexec
 CREATE TEMP VIEW others AS
@@ -117,6 +121,7 @@ END
 # superuser may be no valid grantor. Workers of extensions connect to the databases that the dump drops.
 _LOAD = r"""
 PGOPTIONS="$PGOPTIONS -c default_transaction_read_only=off -c timescaledb.restoring=on"
+force=$(drop_option)
 {
   echo 'CREATE TEMP TABLE kept (name text, password text);'
   insert_passwords kept
@@ -134,8 +139,8 @@ UPDATE pg_authid SET rolpassword = pg_temp.text_of(password)\
   FROM pg_temp.kept WHERE rolname = pg_temp.text_of(name);
   }
   /^COPY .* FROM stdin;$/,/^\\\.$/b
-  /^-- Database "postgres" dump$/,/^\\connect /s/^\(DROP DATABASE postgres\);$/\1 (FORCE);/
-  /^-- Database "template1" dump$/,/^\\connect /s/^\(DROP DATABASE template1\);$/\1 (FORCE);/'
+  /^-- Database "postgres" dump$/,/^\\connect /s/^\(DROP DATABASE postgres\);$/\1'"$force"';/
+  /^-- Database "template1" dump$/,/^\\connect /s/^\(DROP DATABASE template1\);$/\1'"$force"';/'
 } | sql -d postgres
 file=$(data_directory)/postgresql.auto.conf
 entries=$(cat "$file")

@@ -16,6 +16,7 @@ from swarmlet.backups.databases.databases import dump_command, in_shell
 from swarmlet.backups.databases.default_method import (
     STOP_ADVICE,
     backup_policy,
+    dump_replaces_files,
     is_dumped_by_default,
     why_no_default_dump,
 )
@@ -65,6 +66,10 @@ class Outcome(NamedTuple):
     volumes: Sequence[str] = ()
     summary: str = ""
     unread: Sequence[str] = ()
+
+
+class _DefaultDumpFailed(FailedPrecondition):
+    """The dump of a database whose user has chosen no method has failed."""
 
 
 class _TaskReplaced(TransientError):
@@ -148,8 +153,10 @@ class Operations:
         copies = copies_of(self._view, service, self._now())
         volumes = sorted({copy.key.name for copy in copies})[:VOLUMES_SHOWN_MAX]
         is_dumped = is_dumped_by_default(service.spec) and self._has_server(service)
-        if is_dumped:
-            copies = [copy for copy in copies if copy.key not in written_keys(self._view, service)]
+        has_whole_dump = is_dumped and dump_replaces_files(service.spec)
+        dumped_keys = written_keys(self._view, service) if has_whole_dump else ()
+        dumped_copies = [copy for copy in copies if copy.key in dumped_keys]
+        copies = [copy for copy in copies if copy.key not in dumped_keys]
         if service.spec.backup.stop:
             for copy in copies:
                 check_readable(self._view, copy)
@@ -157,6 +164,23 @@ class Operations:
             for node_id in dict.fromkeys(copy.node_id for copy in copies):
                 await self._run(["cat", "config"], node_id=node_id, creates_repository=True)
             await stop_service(self._store, service.id, waiting_since, deadline, self._now)
+        size_bytes, errors = await self._back_up_copies(service, copies, saved)
+        if is_dumped:
+            try:
+                # Last, because the service's name stands for its newest backup.
+                size_bytes += (await self._back_up_dump(service)).size_bytes
+            except _DefaultDumpFailed:
+                unsaved_copies = [copy for copy in dumped_copies if (copy.key, copy.node_id) not in saved]
+                await self._back_up_copies(service, unsaved_copies, saved)
+                raise
+        if errors:
+            raise errors[0]
+        return Outcome(size_bytes, volumes)
+
+    async def _back_up_copies(
+        self, service: pb.Service, copies: Iterable[VolumeCopy], saved: SavedCopies
+    ) -> tuple[int, list[FailedPrecondition]]:
+        """Saves the files of these copies. Returns their size, and why some could not be saved whole."""
         size_bytes = 0
         errors: list[FailedPrecondition] = []
         for copy in sorted(copies, key=lambda copy: (copy.key, copy.node_id) in saved):
@@ -173,12 +197,7 @@ class Operations:
             except FailedPrecondition as error:
                 # The backups of the other volumes and nodes are still worth having.
                 errors.append(error)
-        if is_dumped:
-            # Last, because the service's name stands for its newest backup.
-            size_bytes += (await self._back_up_dump(service)).size_bytes
-        if errors:
-            raise errors[0]
-        return Outcome(size_bytes, volumes)
+        return size_bytes, errors
 
     async def back_up_state(self) -> Outcome:
         """Saves the swarm's encrypted state as a snapshot."""
@@ -198,7 +217,7 @@ class Operations:
         """Deletes the snapshots that the retention no longer covers; never another swarm's."""
         keep = repository_of(self._view).keep
         keep = keep if keep.ListFields() else DEFAULT_RETENTION
-        if databases := [service for service in self._view.services if is_dumped_by_default(service.spec)]:
+        if databases := [service for service in self._view.services if dump_replaces_files(service.spec)]:
             snapshots = await self._restic.snapshots("--host", require_cluster(self._view).id)
             outdated_ids = [
                 snapshot_id
@@ -273,7 +292,7 @@ class Operations:
             current = self._view.tasks.get(task.id)
             if current is not None and is_desired_up(current):
                 if is_dumped_by_default(service.spec) and error.exit_code == _COMMAND_FAILED:
-                    raise FailedPrecondition(
+                    raise _DefaultDumpFailed(
                         f"{error.message}\nIf {name} cannot be dumped, back up its files: {STOP_ADVICE}"
                     ) from error
                 raise

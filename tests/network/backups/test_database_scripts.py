@@ -116,6 +116,8 @@ class Postgres(Server):
             programs = "/usr/lib/postgresql/18/bin"
             require(TIMESCALE_ROOT)
             self.prefix = [shutil.which("unshare"), "--mount", "sh", "-c", IN_ROOT, str(TIMESCALE_ROOT)]
+        elif name == "postgres12":
+            programs = require(INSTALLED / "postgres12/bin")
         else:
             programs = require(INSTALLED / "postgres/bin") if name == "postgres18" else postgres.programs()
         with socket.create_server(("127.0.0.1", 0)) as free:
@@ -207,7 +209,7 @@ def with_accounts(server, password):
     return server
 
 
-@pytest.mark.parametrize("name", ["postgres", "postgres18", "mariadb", "mysql"])
+@pytest.mark.parametrize("name", ["postgres", "postgres12", "postgres18", "mariadb", "mysql"])
 def test_dropped_accounts_stay_dropped_and_differing_passwords_are_named(new_server, name):
     live = with_accounts(new_server(name), "initial")
     live.sql("DROP USER dropped")

@@ -1,5 +1,8 @@
 """An official database whose backup names no method is dumped."""
 
+from unittest import mock
+
+from swarmlet.backups.repository import ResticError
 from tests.sim.harness.data_histories.swarm import CREATE, UPDATE, UPLOADS, YEARLY, with_backups
 from tests.sim.harness.story import story
 
@@ -72,3 +75,25 @@ async def test_earlier_backups_of_files_are_restored_until_the_retention_drops_t
     await swarm.run("backup now")
     await swarm.until_idle()
     assert await kinds(swarm) == ["dump", "dump"]
+
+
+@story(with_backups)
+async def test_the_files_are_saved_if_the_dump_fails(swarm):
+    await swarm.run(f"{DATABASE} postgres:17")
+
+    with mock.patch.object(swarm.repository, "_dumped", side_effect=ResticError("access denied")):
+        result = await swarm.operator.run("backup now db")
+
+    assert result.status and "--backup-stop" in result.stderr
+    assert await kinds(swarm) == ["volume"]
+
+
+@story(with_backups)
+async def test_the_files_are_kept_too_if_a_dump_can_read_only_one_database(swarm):
+    flags = "--env MYSQL_RANDOM_ROOT_PASSWORD=yes --mount source=data,target=/var/lib/mysql"
+    await swarm.run("swarm update --backup-keep last=1", f"{CREATE} --name db {YEARLY} {flags} mysql:8")
+
+    await swarm.run("backup now")
+    await swarm.until_idle()
+
+    assert await kinds(swarm) == ["dump", "volume"]
