@@ -15,10 +15,13 @@ from swarmlet.rules.commands.notices import Notice
 from swarmlet.util.plurals import first_few
 
 _SCRATCH_FOLDER = re.compile(r"/(\.?([^/]*[-_])?caches?|logs?|pids|framework/views)/")
-_SCRATCH_FILE = re.compile(r"(\.(log([.-][0-9-]+)?(\.gz)?|pid|pyc|cache)|/nohup\.out|[/_-]log)$")
-_UPLOADS = re.compile(r"/(uploads?|media|attachments)/")
+_SCRATCH_FILE = re.compile(
+    r"(\.(log([.-][0-9-]+)?(\.gz)?|pid|pyc|cache)|/nohup\.out)$|/((access|error|debug)[_-])?log$"
+)
+_UPLOADS = re.compile(r"[/-](uploads?|media|attachments)/")
+_LOG_PARENT = re.compile(r"^(.*-)?(var|tmp|storage)-")
 _NAME_HASH = re.compile(r"-[0-9a-f]{6}$")
-_HOST_NETWORK = "host"
+HOST_NETWORK = "host"
 _NAMES_MAX = 10
 
 
@@ -38,8 +41,9 @@ def is_scratch(volume: str, path: str) -> bool:
 
     The path begins with a slash, and ends with one for a directory. An upload is data, whatever its name.
     """
-    # The volume is named after the folder, which may be a cache as a whole.
-    folder = _NAME_HASH.sub("", volume.rpartition("_dir-")[2]).rpartition("-")[2]
+    # The volume is named after the folder, which may be a cache as a whole. Its slashes are dashes there.
+    folder = _NAME_HASH.sub("", volume.rpartition("_dir-")[2])
+    folder = _LOG_PARENT.sub("", folder)
     path = f"/{folder}{path}"
     scratch = _SCRATCH_FOLDER.search(path) or _SCRATCH_FILE.search(path)
     return scratch is not None and not _UPLOADS.search(path, 0, scratch.start() + 1)
@@ -64,14 +68,14 @@ def needs_own_nodes(spec: pb.ServiceSpec) -> bool:
     has_host_port = any(
         port.publish_mode == pb.PUBLISH_MODE_HOST and port.published_port for port in spec.endpoint_spec.ports
     )
-    is_on_host = any(network.target == _HOST_NETWORK for network in template.networks)
+    is_on_host = any(network.target == HOST_NETWORK for network in template.networks)
     is_limited = bool(has_host_port or is_on_host or template.placement.max_replicas)
     return is_global(spec.mode) or (is_limited and has_several_tasks(spec.mode))
 
 
 def is_on_host_network(task: pb.Task) -> bool:
     """Whether the task listens on its node's own ports."""
-    return any(attachment.network.spec.name == _HOST_NETWORK for attachment in task.networks_attachments)
+    return any(attachment.network.spec.name == HOST_NETWORK for attachment in task.networks_attachments)
 
 
 def find_split(
@@ -107,12 +111,14 @@ def find_split(
             'each node, set x-swarmlet.pin_volumes to false for its services, and run "swarmlet compose up". '
             "If what they write may be lost, list it below x-swarmlet.files instead",
         )
-    kept = claimed_hostname if claimed_hostname in holders else holders[0]
+    kept = min(holders, key=lambda hostname: (hostname != claimed_hostname, hostname not in shared))
     remedy = f'To run all tasks on the copy of {kept}: "swarmlet volume claim {volume} {kept}"'
     if others := [hostname for hostname in holders if hostname != kept]:
         remedy += (
             f'. The others are kept: "swarmlet volume export --node {others[0]} {volume}" gets their files'
         )
     return Notice(
-        text, f"{remedy}. If what the tasks write may be lost, list it below x-swarmlet.files instead"
+        text,
+        f"{remedy}. If what the tasks write may be lost, list it below x-swarmlet.files instead. If each "
+        "node should keep its own copy, set x-swarmlet.pin_volumes to false",
     )

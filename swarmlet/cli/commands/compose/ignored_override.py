@@ -8,6 +8,7 @@ from dataclasses import replace
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.enum_names import word_of
+from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.diagnostics import Diagnostics
@@ -17,12 +18,15 @@ from swarmlet.compose.schema import PORT
 from swarmlet.compose.up.checkout import git
 from swarmlet.compose.up.loading.discovery import Origin
 from swarmlet.compose.up.loading.reader import read_application
+from swarmlet.rules.data.folder_writes import HOST_NETWORK
 from swarmlet.transport.addresses import is_loopback
 
 _PORTS_SHOWN_MAX = 10
 
 
-def check_ignored_override(origin: Origin, stack: Stack, deployed: Sequence[pb.Service]) -> None:
+def check_ignored_override(
+    client: Client, origin: Origin, stack: Stack, deployed: Sequence[pb.Service]
+) -> None:
     """Raises CliError if an unnamed override that git ignores would newly publish a port beyond loopback."""
     if origin.implicit_override is None or not git.is_ignored(origin.implicit_override):
         return
@@ -43,6 +47,10 @@ def check_ignored_override(origin: Origin, stack: Stack, deployed: Sequence[pb.S
             for port in spec.endpoint_spec.ports
             if not is_loopback(port.host_ip) and not _is_open(port, allowed)
         ]
+        is_on_host = any(network.target == HOST_NETWORK for network in spec.task_template.networks)
+        is_in_base = base_services.get(key, {}).get("network_mode") == HOST_NETWORK
+        if is_on_host and not is_in_base and not _was_on_host(client, spec.name, deployed):
+            opened_ports.append(f"every port of {key}")
     if opened_ports:
         main, override = (source.name for source in origin.sources)
         shown_ports = ", ".join(opened_ports[:_PORTS_SHOWN_MAX])
@@ -51,6 +59,13 @@ def check_ignored_override(origin: Origin, stack: Stack, deployed: Sequence[pb.S
             f'out, run "swarmlet compose -f {main} up". To deploy it, run '
             f'"swarmlet compose -f {main} -f {override} up". Nothing was changed'
         )
+
+
+def _was_on_host(client: Client, name: str, deployed: Sequence[pb.Service]) -> bool:
+    """Whether the service is deployed on the host's network."""
+    host_ids = {network.id for network in client.find(pb.Network) if network.spec.name == HOST_NETWORK}
+    templates = (service.spec.task_template for service in deployed if service.spec.name == name)
+    return any(network.target in host_ids for template in templates for network in template.networks)
 
 
 def _port_text(port: pb.PortConfig) -> str:

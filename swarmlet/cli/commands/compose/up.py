@@ -89,7 +89,7 @@ def deploy_project(
     asks = not up_flags["dry_run"]
     stack = replace(translation.stack, resolutions={}) if up_flags["pull"] else translation.stack
     stack = with_only(stack, keys) if keys and up_flags["no_deps"] else stack
-    check_ignored_override(origin, stack, services)
+    check_ignored_override(client, origin, stack, services)
     lost = lost_variables(client, application, stack.services, services)
     _refuse_emptied(lost)
     attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])

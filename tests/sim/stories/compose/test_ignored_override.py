@@ -52,3 +52,14 @@ async def test_an_override_that_git_tracks_may_publish_a_port(shop):
     await shop.up()
 
     assert ports_of_db(shop) == [("", 5432)]
+
+
+@story(web_project)
+async def test_it_puts_no_service_on_the_host_network_unless_it_is_named(shop):
+    override(shop, "[], network_mode: host")
+
+    refusal = await shop.up(status=1)
+
+    assert "publish every port of db on" in refusal
+    await shop.compose(*re.findall(r'"swarmlet compose ([^"]+)"', refusal)[1].split(), "--pull=never")
+    await shop.up()

@@ -40,6 +40,9 @@ def test_all_else_is_data(path):
 def test_the_mounted_folder_s_own_name_counts_but_not_the_project_s():
     assert is_scratch("shop_dir-var-cache-3eb140", "/page")
     assert not is_scratch("shop_dir-uploads", "/crash.log")
+    assert is_scratch("shop_dir-app-storage-logs", "/today")
+    assert not is_scratch("shop_dir-travel-logs", "/ann.pdf")
+    assert not is_scratch("shop_dir-app", "/flight-log")
     assert not is_scratch("cache_dir-3eb140", "/page")
     assert not is_scratch("shop_dir-cache-app-3eb140", "/page")
 
@@ -50,6 +53,8 @@ def test_the_mounted_folder_s_own_name_counts_but_not_the_project_s():
         ({"a": NEW, "b": NEW}, [REPLICAS], "", "volume claim v a"),
         ({"a": NEW, "b": NEW}, [REPLICAS], "b", "volume claim v b"),
         ({"b": OLD}, [REPLICAS], "", "volume claim v b"),
+        ({"a": OLD, "b": OLD}, [REPLICAS._replace(hostnames={"b"})], "", "volume claim v b"),
+        ({"a": OLD, "b": OLD}, [REPLICAS], "", "pin_volumes to false"),
         ({"b": NEW}, [GLOBAL], "", "pin_volumes to false"),
         ({"a": NEW, "b": SCRATCH}, [REPLICAS], "", None),
         ({"a": OLD}, [REPLICAS], "a", None),
