@@ -15,6 +15,7 @@ import posixpath
 from swarmlet.api import pb
 from swarmlet.api.features import WRITTEN_VOLUMES_LEVEL
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.rules.data.storage import is_data_path
 from swarmlet.rules.data.volumes import inherits_unnamed, may_inherit_unnamed
 from swarmlet.store.second_writers import is_of_project
 from swarmlet.store.tables import Tables, slot_key
@@ -43,7 +44,7 @@ def unadopted(view: Tables, task: pb.Task) -> list[pb.UnnamedVolume]:
     is_pinned = inherits_unnamed(task, placement_of(view, task))
     volumes = {volume.name: volume for volume in status.unnamed_volumes if is_pinned}
     if _keeps_written(view, task):
-        volumes |= {volume.name: volume for volume in status.written_volumes}
+        volumes |= {volume.name: volume for volume in status.written_volumes if is_data_path(volume.target)}
     for volume in task.unnamed_volumes:
         volumes.pop(volume.name, None)
     return list(volumes.values()) if volumes and (is_pinned or is_of_project(view, task.service_id)) else []

@@ -18,9 +18,17 @@ from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import has_run, is_desired, is_desired_up, is_running
 from swarmlet.rules.data.default_pins import accepts_default_pins, default_pins
+from swarmlet.rules.data.inventories import lacks_volume
 from swarmlet.rules.data.project_files import folder_names, is_folder
 from swarmlet.rules.data.service_data import anonymous_data, makes_dump
-from swarmlet.rules.data.storage import Storage, name_for, path_names, storages, unnamed_storages
+from swarmlet.rules.data.storage import (
+    Storage,
+    is_on_file_server,
+    name_for,
+    path_names,
+    storages,
+    unnamed_storages,
+)
 from swarmlet.rules.data.volumes import (
     VolumeKey,
     expanded,
@@ -60,10 +68,15 @@ def pins_by_default(view: Tables, task: pb.Task, name: str) -> bool:
     service = view.services.get(task.service_id)
     if service is None or view.feature_level < DEFAULT_PINS_LEVEL:
         return False
+    if is_pinned(view, service.spec.task_template.placement):
+        return False
     # The node rejects a task whose template fails.
     with suppress(InvalidArgument):
-        names = [expanded(source, task) for source in default_pins(service.spec)]
-        return name in names and not is_pinned(view, service.spec.task_template.placement)
+        for mount in default_pins(service.spec):
+            if expanded(mount.source, task) == name:
+                # An external volume's spec does not say that it is on a file server.
+                is_remote = any(name in node.description.volumes.remote for node in view.nodes)
+                return not (is_remote or is_on_file_server(mount, view.nodes, name))
     return False
 
 
@@ -72,11 +85,13 @@ def makes_claim(view: Tables, task: pb.Task, name: str) -> bool:
     return is_pinned(view, placement_of(view, task)) or pins_by_default(view, task, name)
 
 
-def last_node_id(view: Tables, task: pb.Task, name: str) -> str:
-    """Returns the id of the node where the task's slot has last run with the volume; else empty."""
+def last_holder_id(view: Tables, task: pb.Task, name: str) -> str:
+    """Returns the id of the node whose copy the slot has last used; empty if that is gone or superseded."""
     slot = view.tasks.find("slot", slot_key(task))
     users = (other for other in slot if has_run(other) and name in volume_names(other))
-    return max(users, key=lambda other: other.running_since.ToNanoseconds(), default=pb.Task()).node_id
+    last = max(users, key=lambda other: other.running_since.ToNanoseconds(), default=pb.Task())
+    node = view.nodes.get(last.node_id)
+    return "" if node is None or lacks_volume(node, name) or is_superseded(view, name, node) else node.id
 
 
 def ignores_claims(placement: pb.Placement) -> bool:
@@ -131,7 +146,7 @@ def _has_own_copy(view: Tables, task: pb.Task, key: VolumeKey) -> bool:
         return True
     if service.spec.name == claim.database:
         return False
-    if node_id := last_node_id(view, task, key.name):
+    if node_id := last_holder_id(view, task, key.name):
         return node_id != claim.spec.node_id
     if any(use.service == service.spec.name for use in claim.uses):
         return False
@@ -148,11 +163,20 @@ def _has_own_folder(view: Tables, task: pb.Task, folder: VolumeKey) -> bool:
         return True
     claim = claim_of(view, folder)
     node = view.nodes.get(claim.spec.node_id) if claim is not None else None
+    if node is not None and stays_spread(view, task, folder.name, node):
+        return True
     if node is None or may_follow(view, task, node):
         return False
     # A service that has used the folder on the claimed node never leaves that data unasked.
     others = view.tasks.find("service", task.service_id)
     return all(other.node_id != node.id or other.is_archived for other in others)
+
+
+def stays_spread(view: Tables, task: pb.Task, name: str, node: pb.Node) -> bool:
+    """Whether the task is one of several writers to a folder that has only caches and logs on the node."""
+    folder = reported_folder(node, name) or pb.ProjectFolder()
+    is_scratch = folder.writes == pb.FOLDER_WRITES_SCRATCH
+    return is_scratch and has_replicas(view, task) and mounts_writable(task, name)
 
 
 def may_follow(view: Tables, task: pb.Task, node: pb.Node) -> bool:

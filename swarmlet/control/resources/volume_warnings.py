@@ -151,7 +151,7 @@ def _changes_nodes(spec: pb.ServiceSpec) -> bool:
 
 
 def _default_pins(view: Tables, spec: pb.ServiceSpec) -> list[str]:
-    return default_pins(spec) if view.feature_level >= DEFAULT_PINS_LEVEL else []
+    return [mount.source for mount in default_pins(spec)] if view.feature_level >= DEFAULT_PINS_LEVEL else []
 
 
 def _binds_all(view: Tables, name: str, specs: list[pb.ServiceSpec]) -> bool:

@@ -14,7 +14,6 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
 from swarmlet.rules.data.created_paths import describe_holders, lacks_path
-from swarmlet.rules.data.inventories import lacks_volume
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import is_shared, written_paths
 from swarmlet.rules.data.volumes import (
@@ -26,6 +25,7 @@ from swarmlet.rules.data.volumes import (
     is_moving,
     is_path,
     volume_argument,
+    volume_names,
 )
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.created_paths import holders_for, silent_nodes, unclaimed_paths
@@ -38,9 +38,10 @@ from swarmlet.store.volumes import (
     claim_of,
     claimable_keys,
     has_replicas,
+    ignores_claims,
     is_serving,
     is_superseded,
-    last_node_id,
+    last_holder_id,
     makes_claim,
     marks_of,
     pins_by_default,
@@ -63,7 +64,8 @@ class Binding:
 
     keys: list[VolumeKey] = field(default_factory=list)
     """The claims that the task makes or follows."""
-    folders: list[str] = field(default_factory=list)
+    volumes: list[str] = field(default_factory=list)
+    """All of its local volumes, including the folders of projects."""
     is_new: bool = False
     """Whether one of the claims in `keys` does not exist yet."""
     node_id: str = ""
@@ -115,7 +117,7 @@ class Bindings:
         self._planned: dict[str, dict[int, str]] = {}
         """Node ids by volume name and replica."""
         self._placed: dict[str, str] = {}
-        """Node ids by the name of a project's folder."""
+        """Node ids by the name of a volume that a task of this pass mounts."""
         self._located: dict[tuple[VolumeKey, str], str | _Undecided] = {}
 
     def of(self, task: pb.Task) -> Binding:
@@ -143,9 +145,11 @@ class Bindings:
                 binding.node_id = node_id
                 binding.waiting = f"waits for {self._view.hostname(node_id)}, which has its volume {name}"
                 binding.awaited = name
+        binding.volumes = volume_names(task)
+        self._bind_own_copies(binding, task)
         if (folders or binding.is_new) and not binding.preferred_id:
             binding.preferred_id = self._preferred_node(task, folders)
-        binding.folders = folders
+        binding.preferred_id = binding.preferred_id or self._node_of_sharers(binding, task)
         binding.shared_paths = self._shared_paths(task)
         for path in unclaimed_paths(self._view, task, binding.node_id):
             silent, holders = self._reports_on(task, path)
@@ -158,7 +162,7 @@ class Bindings:
 
     def plan(self, binding: Binding, node_id: str) -> None:
         """Records that this pass puts the binding's volumes and folders on the node, for later tasks."""
-        self._placed.update(dict.fromkeys(binding.folders, node_id))
+        self._placed.update(dict.fromkeys(binding.volumes, node_id))
         for key in binding.keys:
             self._planned.setdefault(key.name, {})[key.replica] = node_id
 
@@ -186,6 +190,34 @@ class Bindings:
         if task.node_id or has_replicas(self._view, task):
             return ""
         return next(filter(None, map(self._placed.get, folders)), "")
+
+    def _bind_own_copies(self, binding: Binding, task: pb.Task) -> None:
+        """Keeps a database with its data if a namesake of its volume on another node has the claim."""
+        for name in sorted({*binding.volumes} - {key.name for key in binding.keys}):
+            if binding.node_id or not pins_by_default(self._view, task, name):
+                continue
+            if node_id := last_holder_id(self._view, task, name):
+                binding.node_id = node_id
+                binding.waiting = (
+                    f"waits for {self._view.hostname(node_id)}, which has its own copy of volume {name} "
+                    "(--pin-volumes=false starts it without that data)"
+                )
+
+    def _node_of_sharers(self, binding: Binding, task: pb.Task) -> str:
+        """Returns the id of the node where a new database, or its sidecar, has started first; else empty."""
+        view = self._view
+        if not binding.volumes or has_replicas(view, task) or ignores_claims(placement_of(view, task)):
+            return ""
+        for name in binding.volumes:
+            if claim_of(view, VolumeKey(name)) is not None:
+                continue
+            if self._planned.get(name):
+                return self._placed[name]
+            if pins_by_default(view, task, name):
+                sharers = filter(is_desired_up, view.tasks.find("local_volume", name))
+                node_ids = {sharer.node_id for sharer in sharers} | {self._placed.get(name, "")}
+                return min(node_ids - {""}, default="")
+        return ""
 
     def _shared_paths(self, task: pb.Task) -> list[str]:
         """Returns the paths on a shared file system that a replica with pinned volumes writes to."""
@@ -285,10 +317,8 @@ class Bindings:
             raise _Undecided(f"cannot claim its volume {key.name}: there are {CLAIMS_MAX} claims already")
         # Without having asked for a pin, a database waits only for data that is known to exist.
         is_default = pins_by_default(view, task, key.name)
-        last = view.nodes.get(last_node_id(view, task, key.name)) if is_default else None
-        is_there = last is not None and last.id != released_id and not lacks_volume(last, key.name)
-        if last is not None and is_there and not is_superseded(view, key.name, last):
-            return last.id
+        if is_default and (last_id := last_holder_id(view, task, key.name)) not in ("", released_id):
+            return last_id
         users = [] if is_default else [user for user in users_of(view, key) if is_occupying(user)]
         serving = {user.node_id for user in users if is_serving(view, user)}
         if len(serving) == 1:

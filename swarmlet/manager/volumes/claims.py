@@ -43,9 +43,11 @@ from swarmlet.store.volumes import (
     is_unwritten,
     may_follow,
     missing_uses,
+    mounts_writable,
     pins_by_default,
     placement_of,
     record_uses,
+    stays_spread,
     users_elsewhere,
     users_of,
     write_claim,
@@ -286,6 +288,10 @@ def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
     than its node's daemon, since an upgrade must move no task; `status` names that.
     """
     key = VolumeKey(name)
+    claim = claim_of(view, key)
+    if claim is not None and _only_holds_scratch(view, claim):
+        yield _remove_if_unchanged(claim)
+        return
     users = [task for task in users_of(view, key) if name in folder_names(task.spec.container_spec)]
     users = [task for task in users if is_desired_up(task) and not task.one_off]
     written = written_copies(view, name) if users else []
@@ -294,12 +300,15 @@ def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
         return
     node = holders[0]
     elsewhere = [task for task in users if task.node_id != node.id]
-    claim = claim_of(view, key)
     if claim is None:
+        if any(stays_spread(view, task, name, node) for task in users):
+            return
         writes = _writes(node, name)
         moves_no_task = has_data(writes) and not any(map(is_running, elsewhere))
         may_gather = writes == pb.FOLDER_WRITES_NEW_DATA or moves_no_task
-        spread_writers = [task for task in elsewhere if has_replicas(view, task) and _may_write(task, name)]
+        spread_writers = [
+            task for task in elsewhere if has_replicas(view, task) and mounts_writable(task, name)
+        ]
         can_join = (may_gather or (len(written) == 1 and not spread_writers)) and all(
             _can_gather(view, task) for task in spread_writers
         )
@@ -322,6 +331,15 @@ def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
                 yield stop(task.id, now)
 
 
+def _only_holds_scratch(view: Tables, claim: pb.VolumeClaim) -> bool:
+    """Whether a folder was claimed for the caches or logs of a single replica, which now has others."""
+    name, node = claim.spec.name, view.nodes.get(claim.spec.node_id)
+    if node is None or claim.pending_marks or claim.evicts_tasks or is_moving(claim):
+        return False
+    tasks = (task for task in view.tasks.find("local_volume", name) if is_desired_up(task))
+    return any(stays_spread(view, task, name, node) and not task.one_off for task in tasks)
+
+
 def _writes(node: pb.Node | None, name: str) -> pb.FolderWrites.ValueType:
     """Returns what the node reports of the writes to its copy of a project's folder."""
     return (reported_folder(node or pb.Node(), name) or pb.ProjectFolder()).writes
@@ -331,10 +349,6 @@ def _can_gather(view: Tables, task: pb.Task) -> bool:
     """Whether all replicas of the task's service can run on one node."""
     service = view.services.get(task.service_id)
     return service is not None and not (needs_own_nodes(service.spec) or is_on_host_network(task))
-
-
-def _may_write(task: pb.Task, name: str) -> bool:
-    return any(mount.source == name and not mount.read_only for mount in task.spec.container_spec.mounts)
 
 
 def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
@@ -353,6 +367,12 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
         if is_pinned(view, database.spec.task_template.placement):
             return _end_default(claim)
         if not accepts_default_pins(database.spec) and not claim.pending_marks:
+            return _remove_if_unchanged(claim)
+    if claim.database and node is not None and not claim.pending_marks:
+        # After `stack rm` and the engine's own `volume rm`, a new database of that name may start anywhere.
+        is_deleted = is_absent and node.status.state == pb.NODE_STATE_READY and database is None
+        is_unused = not (view.nodes.count("volume", spec.name) or view.tasks.count("local_volume", spec.name))
+        if (is_deleted and is_unused) or spec.name in node.description.volumes.remote:
             return _remove_if_unchanged(claim)
     if is_path(spec.name) and node is not None and is_shared(node, spec.name):
         # A shared path needs no claim. The node had not reported that mount yet, or the user has moved the

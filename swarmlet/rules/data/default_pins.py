@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from swarmlet.api import pb
 from swarmlet.rules.data.data_directories import data_directory, database_mounts
+from swarmlet.rules.data.database_programs import runs_server
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.volumes import local_mounts
 
@@ -30,14 +31,15 @@ def accepts_default_pins(spec: pb.ServiceSpec) -> bool:
     return replicas <= 1 and not has_pin_choice(spec)
 
 
-def default_pins(spec: pb.ServiceSpec) -> list[str]:
-    """Returns the local volumes, with templates unexpanded, that the service pins by default.
+def default_pins(spec: pb.ServiceSpec) -> list[pb.Mount]:
+    """Returns the mounts of the local volumes that the service pins by default.
 
     If its data directory is known, its other volumes are left out: servers share sockets and archives.
     """
     if not spec.mode.HasField("replicated") or not accepts_default_pins(spec):
         return []
-    task, is_database = spec.task_template, bool(spec.backup.database)
+    task = spec.task_template
+    is_database = bool(spec.backup.database) or runs_server(task.container_spec)
     directory = data_directory(task, is_database=is_database)
     mounts = [directory.mount] if directory else database_mounts(task, is_database=is_database)
-    return [mount.source for mount in local_mounts(task) if mount in mounts and not is_folder(mount)]
+    return [mount for mount in local_mounts(task) if mount in mounts and not is_folder(mount)]

@@ -7,13 +7,17 @@ import re
 from contextlib import asynccontextmanager
 from unittest import mock
 
+import yaml
+
 from swarmlet.store import volumes
-from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.data_histories.swarm import YEARLY, with_backups
+from tests.sim.harness.operators.member_operator import SHARE, on_workers
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.releases import run
 
 CREATE = "service create --no-resolve-image"
 DATA = "--mount source=data,target=/var/lib/postgresql/data"
+POSTGRES = {"image": "postgres:17", "volumes": ["data:/var/lib/postgresql/data"]}
 READER = "--mount source=data,target=/source,readonly"
 
 
@@ -60,6 +64,7 @@ async def before_the_upgrade(operator):
     on_workers,
     {"db": f"{DATA} postgres:17"},
     {"db": "--mount source=data,target=/data redis:7 redis-server"},
+    {"db": "--mount source=data,target=/data redis:7 --appendonly yes"},
     {"db": "--mount 'source=data-{{.Task.Slot}},target=/var/lib/mysql' mysql:8"},
     {"db": f"--single-writer=false --replicas-max-per-node 1 {DATA} postgres:17"},
 )
@@ -201,3 +206,104 @@ async def test_the_upgrade_takes_no_other_service_from_its_copy(operator):
     await drain_for_a_while(operator, "w1")
 
     assert (hosts_of(operator, "backup"), hosts_of(operator, "db")) == (["w0"], ["w1"])
+
+
+@story(with_backups, {"act": "move"}, {"act": "restore"})
+async def test_a_database_that_was_made_again_under_another_name_follows_its_volume(swarm):
+    operator = swarm.operator
+    await run(operator, f"{CREATE} --name db {YEARLY} {DATA} postgres:17")
+    swarm.write("db", "data", b"rows")
+    await run(operator, "service rm db")
+    await run(operator, f"{CREATE} --name postgres {YEARLY} {DATA} postgres:17")
+    (home,) = hosts_of(operator, "postgres")
+    target = min({"w0", "w1", "w2"} - {home})
+    await run(operator, f"{CREATE} --name other --constraint node.hostname=={target} ok:1")
+
+    if swarm.case["act"] == "move":
+        await run(operator, f"volume move data {target}")
+    else:
+        await swarm.run("backup now postgres")
+        await lose_power(operator, home)
+        await run(operator, f"volume restore --node {target} data")
+    await asyncio.sleep(60)
+
+    assert (hosts_of(operator, "postgres"), swarm.read("postgres", "data")) == ([target], [b"rows"])
+
+
+async def deploy(operator, services, volume=None):
+    file = operator._directory / "stack.yaml"
+    file.write_text(yaml.safe_dump({"services": services, "volumes": {"data": volume or {}}}))
+    await run(operator, f"stack deploy --resolve-image never -c {file} shop")
+
+
+@story(on_workers, {"sidecar": "backup"}, {"sidecar": "saver"})
+async def test_a_sidecar_and_its_new_database_start_on_one_node(operator):
+    for host in operator.world.hosts.values():
+        host.engine.describe = reporting_empty_volumes(host.engine)
+    sidecar = operator.case["sidecar"]
+
+    await deploy(operator, {sidecar: {"image": "tool:1", "volumes": ["data:/source:ro"]}, "db": POSTGRES})
+
+    assert hosts_of(operator, f"shop_{sidecar}") == hosts_of(operator, "shop_db") != []
+
+
+@story(on_workers)
+async def test_a_second_database_with_the_same_volume_name_waits_for_its_own_copy(operator):
+    for host, zone in (("w0", "a"), ("w1", "b"), ("w2", "b")):
+        await run(operator, f"node update --label-add zone={zone} {host}")
+    for name, zone in (("one", "a"), ("two", "b")):
+        await run(
+            operator, f"{CREATE} --name {name} --constraint node.labels.zone=={zone} {DATA} postgres:17"
+        )
+
+    await lose_power(operator, *hosts_of(operator, "two"))
+
+    assert hosts_of(operator, "two") == []
+    assert "--pin-volumes=false" in await run(operator, "service ps --no-trunc two")
+    await run(operator, "service update --pin-volumes=false two")
+    assert len(hosts_of(operator, "two")) == 1
+
+
+@story(on_workers)
+async def test_a_claim_ends_once_its_service_and_its_volume_are_deleted(operator):
+    await run(operator, f"{CREATE} --name db --constraint node.hostname==w0 {DATA} postgres:17")
+    await run(operator, "service rm db")
+    await asyncio.sleep(60)
+    del operator.world.hosts["w0"].engine.volumes["data"]
+    await asyncio.sleep(120)
+
+    await run(operator, f"{CREATE} --name db --constraint node.hostname==w1 {DATA} postgres:17")
+
+    assert hosts_of(operator, "db") == ["w1"]
+
+
+def reporting_remote(engine, name):
+    """Returns a `describe` for an engine on which `docker volume create` has made a volume of NFS."""
+    describe = engine.describe
+
+    async def described():
+        description = await describe()
+        inventory = description.volumes
+        inventory.names[:] = [other for other in inventory.names if other != name]
+        inventory.remote.append(name)
+        return description
+
+    return described
+
+
+@story(
+    on_workers,
+    {"volume": {"external": True, "name": "nas"}},
+    {"volume": {"driver_opts": {"type": "none", "o": "bind", "device": f"{SHARE}/db"}}},
+)
+async def test_a_database_on_a_file_server_leaves_a_drained_node(operator):
+    for host in operator.world.hosts.values():
+        host.engine.describe = reporting_remote(host.engine, "nas")
+    await asyncio.sleep(120)
+    await deploy(operator, {"db": POSTGRES}, operator.case["volume"])
+    (home,) = hosts_of(operator, "shop_db")
+
+    await run(operator, f"node update --availability drain {home}")
+    await asyncio.sleep(400)
+
+    assert len({*hosts_of(operator, "shop_db")} - {home}) == 1

@@ -211,3 +211,16 @@ async def test_a_new_image_is_refused_only_after_a_write_and_a_rollback_finds_th
 
     await run(operator, "service rollback shop_web")
     assert contents(operator) == [b"post"]
+
+
+@story(swarm, KINDS[0])
+async def test_a_routed_service_that_writes_only_to_tmp_starts_first_and_fails_over(operator):
+    with mock.patch(f"{__name__}.TARGET", "/tmp"):
+        await up(operator)
+        write(*containers(operator)[0])
+
+        assert min(await counts_during(operator, up(operator, version="2"))) == 1
+        write(*containers(operator)[0])
+        await lose_power(operator, *hosts_of(operator, "shop_web"))
+
+        assert len(hosts_of(operator, "shop_web")) == 1

@@ -231,3 +231,19 @@ def test_an_added_replica_gets_the_free_node_with_data(cluster, other):
     cluster.run(30)
 
     assert sorted(places(cluster, "web")) == ["a", other]
+
+
+def test_replicas_spread_after_a_single_one_has_written_only_caches_and_join_for_data(cluster):
+    start(cluster, a_sharer())
+    (first,) = places(cluster, "web")
+    report(cluster, first, writes=pb.FOLDER_WRITES_SCRATCH)
+
+    cluster.update_service(replicas=3)
+    cluster.run(60)
+
+    assert sorted(places(cluster, "web")) == ["a", "b", "c"]
+    writer, other = {"a", "b", "c"} - {first}
+    report(cluster, other, is_written=False)
+    report(cluster, writer, writes=pb.FOLDER_WRITES_NEW_DATA)
+    cluster.run(60)
+    assert places(cluster, "web") == [writer] * 3
