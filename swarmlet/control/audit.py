@@ -209,6 +209,16 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
         _add_record(entry, event, call.author, call)
 
 
+def record_forced_cluster(view: Tables, entry: pb.Transaction, node_id: str, author: pb.Author) -> None:
+    """Adds the audit record to the log entry with which the manager `node_id` continues alone."""
+    cluster = view.cluster() or pb.Cluster()
+    event = pb.Event(type="cluster", action="force-new-cluster", actor_id=cluster.id)
+    event.attributes["name"] = cluster.spec.name
+    _add_record(
+        entry, event, pb.Author(kind=author.kind, name=author.name, node=view.hostname(node_id)), None
+    )
+
+
 def _events_of(change: ObjectChange) -> list[pb.Event]:
     try:
         return list(events_of(change)) if is_event(change) else []

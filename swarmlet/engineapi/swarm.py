@@ -10,6 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.engineapi.clients import client
 from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.params import flag, json_of, object_version, strict_flag
 from swarmlet.engineapi.preserve_fields import keep_unknown
@@ -97,7 +98,7 @@ async def init(request: web.Request) -> web.Response:
         # Before the other managers lose their votes.
         validate_cluster_spec(spec, CHECKS)
         validate_cluster_changes(spec, pb.ClusterSpec())
-    created = await node.init(requested)
+    created = await node.init(requested, client.get())
     try:
         await _apply_remaining_spec(request, spec)
     except BaseException:

@@ -176,7 +176,7 @@ def health_of(
         explaining += (
             task for task in errors if task.spec_version.index == service["version"] or is_desired_up(task)
         )
-    own_failures = (task for task in failures if is_job or not task.status.interrupted)
+    own_failures = (task for task in failures if is_job or not was_interrupted(task))
     health.failed = sum(now - since_of(task) < FAILURE_SECONDS for task in own_failures)
     last = max((task for task in reversed(explaining) if task.status.err), key=since_of, default=None)
     # Otherwise the service ran well in between.

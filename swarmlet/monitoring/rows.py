@@ -68,6 +68,7 @@ def node_row(node: pb.Node) -> Row:
         "role": word_of(pb.NodeRole, node.spec.role),
         "hasVote": node.HasField("manager_status"),
         "managerSince": seconds(node.manager_since),
+        "promotionError": described.promotion_error,
         "state": word_of(pb.NodeState, node.status.state),
         "availability": word_of(pb.NodeAvailability, node.spec.availability),
         "message": node.status.message,

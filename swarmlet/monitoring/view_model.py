@@ -31,7 +31,13 @@ from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.problems.images import image_problems, mixed_builds_problem
 from swarmlet.monitoring.problems.jobs import job_problem
-from swarmlet.monitoring.problems.managers import manager_problems, managers_since, with_replaced_managers
+from swarmlet.monitoring.problems.managers import (
+    fewer_managers_notes,
+    manager_problems,
+    managers_since,
+    promotion_problem,
+    with_replaced_managers,
+)
 from swarmlet.monitoring.problems.memory import (
     OomProblems,
     ignored_limits_problems,
@@ -80,6 +86,7 @@ class ViewModel:
         self.work = WorkProblems()
         self._vxlan_port = VXLAN_PORT
         self._heartbeat_seconds = 0.0
+        self._former_manager_count = 0
         self._rollouts = Rollouts()
         self._bunching = Bunching()
         self._spread_notes: list[str] = []
@@ -102,6 +109,7 @@ class ViewModel:
             if kind == "cluster":
                 self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
                 self._heartbeat_seconds = event.object.cluster.spec.dispatcher.heartbeat_period_ns / 1e9
+                self._former_manager_count = event.object.cluster.former_manager_count
             self._rollouts.apply(event)
             self._bunching.apply(event)
             if kind not in ROWS:
@@ -225,8 +233,11 @@ class ViewModel:
             f'or a route. Close it with "swarmlet service update --force {name}".'
             for name in sorted(self._rollouts.with_stale_gateways())
         )
+        nodes = self._rows["node"].values()
         return [
-            *limits_notes(self._rows["node"].values(), self.problems),
+            *fewer_managers_notes(nodes, self._former_manager_count),
+            *problems.drain_notes(nodes),
+            *limits_notes(nodes, self.problems),
             *gateway_notes,
             *self._spread_notes,
         ]
@@ -340,6 +351,7 @@ class ViewModel:
             [
                 *manager_problems(self.standing, names),
                 *consensus_problems(self.standing, names),
+                *filter(None, map(promotion_problem, nodes.values())),
                 *down,
                 *clock_problems(nodes.values(), self.standing, now),
                 *path_problems(nodes, self._vxlan_port, self.standing["managers"]),

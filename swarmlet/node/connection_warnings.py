@@ -50,3 +50,10 @@ def no_response(managers: Sequence[str], seconds: float, now: datetime) -> str:
         "here: this node keeps its id. Otherwise check the network, and this machine's clock, which shows "
         f"{now:%Y-%m-%d %H:%M %Z}."
     )
+
+
+def promotion_warning(error: str) -> str:
+    """Returns the warning for a promoted node that has no vote yet. `error` says why, if that is known."""
+    if not error:
+        return "This node has been promoted, and is becoming a manager."
+    return f"This node has been promoted, but cannot become a manager: {error}. It keeps trying."

@@ -33,7 +33,7 @@ from swarmlet.control.serving.not_manager import (
 from swarmlet.node import joining, manager_loader
 from swarmlet.node.address_watch import save_if_moved, watch_address, with_start_address
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.connection_warnings import containers_left_warning
+from swarmlet.node.connection_warnings import containers_left_warning, promotion_warning
 from swarmlet.node.host import advertise
 from swarmlet.node.host.networks import clear_host
 from swarmlet.node.host.runtimes import decide, describe_choice, engine_in_use, existing_choice, make_runtime
@@ -114,6 +114,8 @@ class Node:
             return NotManagerControl(NOT_IN_SWARM if self._locked is None else LOCKED)
         if self.swarm.error:
             return NotManagerControl(self.swarm.error)
+        if self.swarm.promotion.error and self.swarm.is_connected:
+            return NotManagerControl(promotion_warning(self.swarm.promotion.error))
         if self.swarm.manager is not None:
             return self.swarm.manager.control.with_options(options)
         if self.swarm.identity.role == pb.NODE_ROLE_MANAGER:
@@ -145,11 +147,13 @@ class Node:
             response.local_node_state = pb.LOCAL_NODE_STATE_PENDING
         return response
 
-    async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
-        """Creates a new swarm with this node as its first manager."""
+    async def init(
+        self, request: pb.SwarmInitRequest, author: pb.Author | None = None
+    ) -> pb.SwarmInitResponse:
+        """Creates a new swarm with this node as its first manager. A forced one is audited for `author`."""
         advertise.check_data_path(request.data_path_addr)
         if request.force_new_cluster:
-            return await self._changing.run_shielded(self._force_new_cluster(request))
+            return await self._changing.run_shielded(self._force_new_cluster(request, author))
         async with self._outside_a_swarm():
             await manager_loader.load()
             from swarmlet.node import swarm_init
@@ -271,7 +275,9 @@ class Node:
         self._locked = None
         return response
 
-    async def _force_new_cluster(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
+    async def _force_new_cluster(
+        self, request: pb.SwarmInitRequest, author: pb.Author | None
+    ) -> pb.SwarmInitResponse:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._membership_lock():
             swarm, manager = self._require_manager()
@@ -308,6 +314,7 @@ class Node:
                         hostname=self.hostname,
                         now=self._now(),
                         rng=random.SystemRandom(),
+                        author=author,
                     )
                 )
             except BaseException:
@@ -318,7 +325,7 @@ class Node:
             alone = await self._enter_swarm(swarm.identity, membership, swarm.keystore)
             response = await swarm_init.founded(alone, pb.SwarmInitResponse)
             response.warnings.extend(warnings)
-            await swarm_init.apply_settings(request, self.control(), before.node_id)
+            await swarm_init.apply_settings(request, self.control(CallOptions(author=author)), before.node_id)
             return response
 
     def _require_manager(self) -> tuple[SwarmNode, Manager]:
@@ -413,7 +420,7 @@ class Node:
         membership = save_if_moved(
             self._state, membership, await with_start_address(membership, self._config)
         )
-        await self._enter_swarm(identity, membership, keystore)
+        await self._enter_swarm(identity, membership, keystore, is_restart=True)
 
     async def _move(self, swarm: SwarmNode, address: str) -> None:
         """Starts the node again at a new address, as a new daemon would; its tasks keep running."""
@@ -466,7 +473,9 @@ class Node:
                 log.warning("tasks from before the change of runtime may still run", error=str(error))
         return create(choice)
 
-    async def _enter_swarm(self, identity: Identity, membership: Membership, keystore: KeyStore) -> SwarmNode:
+    async def _enter_swarm(
+        self, identity: Identity, membership: Membership, keystore: KeyStore, *, is_restart: bool = False
+    ) -> SwarmNode:
         runtime = await self._make_runtime(membership)
         swarm = SwarmNode(
             config=self._config,
@@ -480,7 +489,7 @@ class Node:
             failure=self._failure,
         )
         try:
-            await swarm.start()
+            await swarm.start(is_restart=is_restart)
         except BaseException:
             # A request is cancelled at its deadline, and again when its client hangs up.
             await run_to_completion(swarm.stop())

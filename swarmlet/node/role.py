@@ -9,11 +9,51 @@ from dataclasses import dataclass, field
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
 
 RETRY_SECONDS = 1.0
+PROMOTION_SECONDS = 5.0
+"""How long a promotion may fail before that is reported. An election ends sooner."""
+ERROR_LENGTH_MAX = 1_000
 
 log = structlog.get_logger(__name__)
+
+
+class ManagerPortTaken(FailedPrecondition):
+    """A manager cannot listen on one of its ports."""
+
+
+@dataclass(eq=False)
+class Promotion:
+    """Tracks why this node has no vote, while the leader wants it to be a manager."""
+
+    changed: Callable[[], None]
+    """Called when `error` has changed."""
+    error: str = field(init=False, default="")
+    _since: float | None = field(init=False, default=None)
+
+    @property
+    def is_pending(self) -> bool:
+        return self._since is not None
+
+    def follow(self, info: pb.SessionInfo) -> None:
+        """Begins or ends the promotion, by the leader's information about this node."""
+        has_vote = any(manager.node_id == info.node.id for manager in info.managers)
+        if has_vote or info.node.spec.role != pb.NODE_ROLE_MANAGER:
+            self._since = None
+            self._set_error("")
+        elif self._since is None:
+            self._since = asyncio.get_running_loop().time()
+
+    def note_failure(self, error: Exception) -> None:
+        """Records why an attempt to become a manager has failed."""
+        if self._since is not None and asyncio.get_running_loop().time() - self._since >= PROMOTION_SECONDS:
+            self._set_error(str(error)[:ERROR_LENGTH_MAX])
+
+    def _set_error(self, error: str) -> None:
+        if error != self.error:
+            self.error = error
+            self.changed()
 
 
 @dataclass(eq=False, kw_only=True)
@@ -25,6 +65,7 @@ class RoleFollower:
     renew: Callable[[], Awaitable[None]]
     """Gets a certificate in the role that the leader wants then."""
     begin_manager: Callable[[], Awaitable[None]]
+    failed: Callable[[Exception], None] = lambda _: None
     changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
     """Hold it while the manager's half is being stopped: the next one needs its ports and files."""
     _needs_check: asyncio.Event = field(init=False, default_factory=asyncio.Event)
@@ -68,5 +109,6 @@ class RoleFollower:
                 await self.begin_manager()
         except (SwarmletError, OSError) as error:
             log.warning("role not changed yet", desired_role=pb.NodeRole.Name(self.wanted), error=str(error))
+            self.failed(error)
             return False
         return True

@@ -40,13 +40,18 @@ from swarmlet.https.agent.hooks import HookRelay
 from swarmlet.https.agent.routers import Routers
 from swarmlet.node import manager_loader
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.connection_warnings import certificate_remedy, containers_left_warning, no_response
+from swarmlet.node.connection_warnings import (
+    certificate_remedy,
+    containers_left_warning,
+    no_response,
+    promotion_warning,
+)
 from swarmlet.node.host.advertise import address_from_here, listen_address
 from swarmlet.node.host.networks import network_of, table_file
 from swarmlet.node.host.runtimes import memory_meter, start_cleanup, why_unresponsive
 from swarmlet.node.process.memory import trim_periodically
 from swarmlet.node.referrals import KnownMembers, Referrals
-from swarmlet.node.role import RETRY_SECONDS, RoleFollower
+from swarmlet.node.role import RETRY_SECONDS, ManagerPortTaken, Promotion, RoleFollower
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.node.security.copies import CopyMark, OriginalAnswers, answers_at
 from swarmlet.node.state.directory import Membership, StateDir
@@ -111,11 +116,15 @@ class SwarmNode:
         """Why this node can no longer take part in the swarm, for the user; empty while it can."""
         self._copy = CopyMark(state.worker / "copy")
         self._failure = failure
+        self.promotion = Promotion(lambda: self.agent.describe_again())
+        self._has_raft_log = False
+        """Whether the log of the manager that last failed to start has entries."""
         self._role = RoleFollower(
             certified=lambda: self.identity.role,
             has_manager=lambda: self.manager is not None,
             renew=self._prepare_role,
             begin_manager=self._start_manager,
+            failed=self._note_role_failure,
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
@@ -169,7 +178,7 @@ class SwarmNode:
             tls_info=lambda: self.identity.tls_info(),
             certificate_dates=lambda: (self.identity.not_before, self.identity.not_after),
             standalone_containers=self.network.guests,
-            describe_network=self.network.describe,
+            describe_network=self._describe,
             probe_paths=self.network.probe_paths,
             measure_memory=memory_meter(runtime),
             is_reboot_required=Path("/run/reboot-required").exists,
@@ -208,10 +217,11 @@ class SwarmNode:
         """The present resource usage of the tasks on this node."""
         return await self.agent.usages()
 
-    async def start(self) -> None:
+    async def start(self, *, is_restart: bool = False) -> None:
         """Starts the network, the manager if this node is one, and the agent.
 
         Raises an error that keeps the manager from starting; the agent starts without any manager.
+        After a restart, a node that has no vote does not need its manager's ports.
         """
         await self.network.start()
         if self.identity.role == pb.NODE_ROLE_MANAGER and not self._copy.reason:
@@ -219,6 +229,10 @@ class SwarmNode:
                 await self._start_manager()
             except OriginalAnswers as error:
                 await asyncio.to_thread(self._copy.set, error)
+            except ManagerPortTaken as error:
+                if not is_restart or not await self._has_no_vote():
+                    raise
+                log.warning("this node starts without its manager", reason=error.message)
         if self._copy.reason:
             self._spawn(self._stay_out_as_copy(), "agent")
             return
@@ -228,6 +242,27 @@ class SwarmNode:
         self._spawn(self._renewer.run(), "certificate")
         self._spawn(self._save_managers_loop(), "notes")
         self._spawn(trim_periodically(lambda: self.manager is None), "memory")
+
+    async def _has_no_vote(self) -> bool:
+        """Whether this manager was never filled by a leader, or the leader now certifies it as a worker."""
+        from swarmlet.node.backup.repair import is_only_manager
+
+        if is_only_manager(self.membership):
+            return False
+        if not self._has_raft_log:
+            return True
+        with contextlib.suppress(SwarmletError):
+            await self._prepare_role()
+        return self.identity.role == pb.NODE_ROLE_WORKER
+
+    def _describe(self, description: pb.NodeDescription) -> None:
+        self.network.describe(description)
+        description.promotion_error = self.promotion.error
+
+    def _note_role_failure(self, error: Exception) -> None:
+        # Without a session, the cause is the missing leader.
+        if self.is_connected:
+            self.promotion.note_failure(error)
 
     def fill_info(self, response: pb.SwarmInfoResponse) -> None:
         """Adds this node's own information about itself and its swarm."""
@@ -246,6 +281,9 @@ class SwarmNode:
                 f"This node cannot reach {counted(count, 'other node')}, and sends requests "
                 "to the remaining tasks of each service."
             )
+        is_being_promoted = self.promotion.is_pending and self.is_connected
+        if is_being_promoted:
+            response.warnings.append(promotion_warning(self.promotion.error))
         if self.manager is not None:
             response.control_available = True
             response.warnings.extend(self.manager.warnings)
@@ -265,7 +303,7 @@ class SwarmNode:
                 response.warnings.append(f"The last notification could not be posted: {notifications.error}")
             response.majority_lost_seconds = lost_seconds(self.manager.raft)
             response.raft_conditions.CopyFrom(self.manager.raft.conditions())
-            if leader is None:
+            if leader is None and not is_being_promoted:
                 response.warnings.append(self.manager.no_leader().message)
             response.warnings.extend(filter(None, [self._certificate_error()]))
         else:
@@ -433,6 +471,9 @@ class SwarmNode:
         # First, so that a node that cannot load it stays a worker by its certificate.
         await manager_loader.load()
         await self._renewer.renew()
+        if self.identity.role == pb.NODE_ROLE_WORKER:
+            # A manager that never started has left its files. Whether its group was replaced is not known.
+            await asyncio.to_thread(self.keystore.end_manager, keep_aside=self._has_raft_log)
 
     async def _start_manager(self) -> None:
         await manager_loader.load()
@@ -462,6 +503,7 @@ class SwarmNode:
             await self._referrals.release_port()
             await manager.start()
         except BaseException:
+            self._has_raft_log = manager.raft.core.last_index > 1
             await run_to_completion(manager.stop())
             raise
         self.manager = manager
@@ -543,6 +585,7 @@ class SwarmNode:
                 return
             except SwarmletError as error:
                 log.warning("not accepted as a manager yet", error=str(error))
+                self._note_role_failure(error)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _dismiss(self, manager: Manager) -> None:
@@ -612,6 +655,7 @@ class SwarmNode:
         """Handles the leader's information about this node, at the start of a session and after changes."""
         self._renewer.follow(info)
         self._members.managers = info.managers
+        self.promotion.follow(info)
         if self.image_cleanup is not None and info.HasField("image_cleanup"):
             self.image_cleanup.configure(info.image_cleanup)
         self._leader_generation = info.generation

@@ -214,7 +214,10 @@ def why_not_ready(node: pb.Node) -> str:
     if departure := describe_departure(node):
         return f"{name} is {departure}"
     is_reachable = node.manager_status.reachability == pb.REACHABILITY_REACHABLE
-    return "" if node.spec.role != pb.NODE_ROLE_MANAGER or is_reachable else f"{name} is not Reachable"
+    if node.spec.role != pb.NODE_ROLE_MANAGER or is_reachable:
+        return ""
+    error = node.description.promotion_error
+    return f"{name} is not Reachable" + (f" ({error})" if error else "")
 
 
 def connect(options: GlobalOptions, host: Host) -> Client:

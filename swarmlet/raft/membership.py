@@ -86,7 +86,7 @@ class MembershipChanges:
             if not was_reached and loop.time() - began > REACH_TIMEOUT_SECONDS:
                 raise Unavailable(
                     f"the swarm's leader cannot reach the new manager at {member.address}: check that "
-                    "address (--advertise-addr), and that its TCP port is open to the managers"
+                    "address (--advertise-addr), and that its TCP port and the next one are open"
                 )
             if loop.time() - began > CATCH_UP_TIMEOUT_SECONDS:
                 raise Unavailable(

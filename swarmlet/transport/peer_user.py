@@ -36,13 +36,18 @@ def _credentials(transport: asyncio.BaseTransport | None) -> tuple[int, ...] | N
 
 
 async def user_name(uid: int | None) -> str:
-    """Returns the user's name, or the number for a user without a name on this host."""
+    """Returns `name_of` a peer's user, without blocking."""
     if uid is None:
         return "unknown"
     if uid == 0:
         return "root"
+    # A directory service may be slow.
+    return await asyncio.to_thread(name_of, uid)
+
+
+def name_of(uid: int) -> str:
+    """Returns the user's name, or the number for a user without a name on this host."""
     try:
-        # A directory service may be slow.
-        return (await asyncio.to_thread(pwd.getpwuid, uid)).pw_name
+        return pwd.getpwuid(uid).pw_name
     except KeyError:
         return str(uid)

@@ -205,8 +205,9 @@ def update(
             del spec.labels[key]
 
     client = options.connect()
-    if role is not None:
-        _node_for_role(client, args[0], roles[role.lower()])
+    if role is not None and roles[role.lower()] == pb.NODE_ROLE_WORKER:
+        # Refuses an ambiguous host name.
+        client.only_node(args[0])
     _change(client, args[0], edit, finds_outages=is_drain)
     click.echo(args[0])
     if not detach:
@@ -218,8 +219,36 @@ def update(
 @node.command("promote", usage="NODE [NODE...]", completes=_complete)
 @click.pass_obj
 def promote(options: GlobalOptions, args: tuple[str, ...]) -> None:
-    """Promote one or more nodes to manager in the swarm"""
-    _set_role(options, args, pb.NODE_ROLE_MANAGER, "Node {} promoted to a manager in the swarm.")
+    """Promote one or more nodes to manager in the swarm
+
+    Waits until each node is a manager, or reports why it cannot be one. A node that is down becomes a manager
+    when it returns.
+    """
+    from swarmlet.provision.promotion import await_promotion
+
+    client = options.connect()
+    results: list[tuple[str, str, bool]] = []
+
+    def request(reference: str) -> None:
+        swarm_node = client.get(pb.Node, reference)
+        results.append(
+            (reference, swarm_node.id, _set_role(client, reference, swarm_node, pb.NODE_ROLE_MANAGER))
+        )
+
+    def report(result: tuple[str, str, bool]) -> None:
+        reference, node_id, is_changed = result
+        if not await_promotion(client, node_id):
+            click.echo(
+                f"The promotion of node {reference} is pending: it becomes a manager when it is Ready."
+            )
+        elif is_changed:
+            click.echo(f"Node {reference} promoted to a manager in the swarm.")
+        else:
+            click.echo(f"Node {node_id} is already a manager.")
+
+    # All are promoted first, so that they catch up at the same time.
+    errors = failures_of(request, args)
+    fail_with(errors + failures_of(report, results))
 
 
 @node.command("demote", usage="[OPTIONS] NODE [NODE...]", completes=_complete)
@@ -227,40 +256,31 @@ def promote(options: GlobalOptions, args: tuple[str, ...]) -> None:
 @click.pass_obj
 def demote(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
     """Demote one or more nodes from manager in the swarm"""
-    _set_role(options, args, pb.NODE_ROLE_WORKER, "Manager {} demoted in the swarm.", force=force)
+    client = options.connect()
+    client.accepts_managers = True
+
+    def demote_node(reference: str) -> None:
+        swarm_node = client.only_node(reference)
+        if _set_role(client, reference, swarm_node, pb.NODE_ROLE_WORKER, force=force):
+            click.echo(f"Manager {reference} demoted in the swarm.")
+        else:
+            click.echo(f"Node {swarm_node.id} is already a worker.")
+
+    for_each(args, demote_node)
 
 
 def _set_role(
-    options: GlobalOptions,
-    references: tuple[str, ...],
-    role: pb.NodeRole.ValueType,
-    done: str,
-    *,
-    force: bool = False,
-) -> None:
-    """Gives the nodes a role. `done` is printed for each node that had another role."""
-    from swarmlet.api.enum_names import word_of
+    client: Client, reference: str, swarm_node: pb.Node, role: pb.NodeRole.ValueType, *, force: bool = False
+) -> bool:
+    """Gives the node a role. Returns False if it has that role already."""
 
-    client = options.connect()
-    client.accepts_managers = role == pb.NODE_ROLE_WORKER
+    def edit(changed: pb.Node) -> None:
+        changed.spec.role = role
 
-    def edit(swarm_node: pb.Node) -> None:
-        swarm_node.spec.role = role
-
-    def set_role(reference: str) -> None:
-        swarm_node = _node_for_role(client, reference, role)
-        if swarm_node.spec.role == role:
-            click.echo(f"Node {swarm_node.id} is already a {word_of(pb.NodeRole, role)}.")
-        else:
-            _change(client, reference, edit, force=force)
-            click.echo(done.format(reference))
-
-    for_each(references, set_role)
-
-
-def _node_for_role(client: Client, reference: str, role: pb.NodeRole.ValueType) -> pb.Node:
-    """Looks up the node whose role is to change. For a demotion, an ambiguous host name raises CliError."""
-    return client.only_node(reference) if role == pb.NODE_ROLE_WORKER else client.get(pb.Node, reference)
+    if swarm_node.spec.role == role:
+        return False
+    _change(client, reference, edit, force=force)
+    return True
 
 
 def _change(

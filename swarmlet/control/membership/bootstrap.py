@@ -118,6 +118,10 @@ def single_manager_transaction(
             changed.ClearField("manager_status")
         if changed != node:
             draft.update(changed)
+    cluster, manager_count = require_cluster(view), view.nodes.count("manager", True)
+    if not is_restore and manager_count > max(cluster.former_manager_count, 1):
+        with draft.edit(cluster) as reduced:
+            reduced.former_manager_count = manager_count
     if is_restore:
         own_node = new_node(
             node_id,

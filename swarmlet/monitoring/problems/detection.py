@@ -7,7 +7,7 @@ problem. `folding` puts the problems that a node's fault explains into that node
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, Flag, auto
 from typing import Final, NamedTuple
@@ -21,6 +21,7 @@ from swarmlet.rules.nodes.memory import NO_ROOM, is_oom_error
 from swarmlet.rules.tasks.closed_ports import advise_no_check
 from swarmlet.rules.tasks.task_errors import NO_ADDRESSES, START_FAILED
 from swarmlet.rules.tasks.waits import NOT_READY, Wait
+from swarmlet.util.plurals import first_few
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
@@ -159,6 +160,9 @@ def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
         return False
     if health.unplaced and health.placed_since_update and health.lost:
         # The new spec had a node, which was lost.
+        return False
+    if health.was_interrupted and not health.failed and update["state"] != "paused":
+        # Only hosts or engines have ended its tasks, as in a power cut.
         return False
     if update["state"] in ("updating", "held", "paused"):
         return True
@@ -393,6 +397,16 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         name=node["name"],
         group=Group(f"nodes are {state}", f"{remedy} If one is gone for good, {REPLACE_ADVICE}.", reason),
     )
+
+
+def drain_notes(nodes: Iterable[Row]) -> Iterator[str]:
+    """Yields a note that names the drained nodes, except those that are listed as down."""
+    drained = (node for node in nodes if node["availability"] == "drain" and node["state"] == "ready")
+    if names := sorted(node["name"] for node in drained):
+        is_single = len(names) == 1
+        command = f"swarmlet node update --availability active {names[0] if is_single else 'NODE'}"
+        state = "is drained, and gets" if is_single else "are drained, and get"
+        yield f'{first_few(names)} {state} no tasks until "{command}".'
 
 
 def copy_problem(node: Row) -> Problem | None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.control.serving.quorum_errors import as_problem_reason
 from swarmlet.monitoring.problems.detection import CRITICAL, REPLACE_ADVICE, WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
+from swarmlet.util.plurals import counted
 
 NO_MARGIN = "margin"
 """The id of the problem that the loss of one more manager would end the majority."""
@@ -57,6 +58,28 @@ def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Proble
         title = f"Manager {names.get(node_id, node_id)} cannot be reached by the others"
         more = f"{spare} more can be lost before nothing can be changed."
         yield Problem(WARNING, "manager", node_id, title, more, advice=remedy, follows={node_id: Fault.DOWN})
+
+
+def promotion_problem(node: Row) -> Problem | None:
+    """Returns a warning if a promoted node reports that it cannot become a manager."""
+    if node["role"] != "manager" or node["hasVote"] or node["state"] != "ready" or not node["promotionError"]:
+        return None
+    name = node["name"]
+    remedy = f'Correct that; the node keeps trying. Or give up with "swarmlet node demote {name}".'
+    title = f"Node {name} cannot become a manager"
+    return Problem(
+        WARNING, "manager", f"promotion-of-{node['id']}", title, node["promotionError"], advice=remedy
+    )
+
+
+def fewer_managers_notes(nodes: Collection[Row], former_count: int) -> Iterator[str]:
+    """Yields a note if a forced new cluster has fewer managers than before, and nodes to promote."""
+    count = sum(node["hasVote"] for node in nodes)
+    if count < min(former_count, len(nodes)):
+        yield (
+            f"The swarm has {counted(count, 'manager')}, but had {former_count} before a new cluster was "
+            'forced. "swarmlet node promote NODE" adds one.'
+        )
 
 
 def managers_since(nodes: Iterable[Row]) -> float:

@@ -19,6 +19,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
 from swarmlet.ca.keyring import KeyRing
+from swarmlet.control.audit import record_forced_cluster
 from swarmlet.control.interface import CallOptions
 from swarmlet.control.membership.bootstrap import single_manager_transaction
 from swarmlet.control.membership.recovery_plan import recovery_transaction, rewrite_revisions
@@ -46,6 +47,7 @@ def make_group_of_one(
     hostname: str,
     now: datetime,
     rng: random.Random,
+    author: pb.Author | None = None,
 ) -> None:
     """Turns a manager's files into those of a Raft group in which it is the only member.
 
@@ -65,6 +67,8 @@ def make_group_of_one(
         transaction = single_manager_transaction(
             store.view, node_id=node_id, address=address, hostname=hostname, now=now, rng=rng
         )
+        if author is not None:
+            record_forced_cluster(store.view, transaction, node_id, author)
         reset_members(
             files.journal,
             replayed,

@@ -15,6 +15,7 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
+from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.ca.keyring import KeyRing
 from swarmlet.node.backup.recovery import make_group_of_one
@@ -22,6 +23,8 @@ from swarmlet.node.state.check import load_keys, stopped_state
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.raft.directory import JOURNAL, LogDiverged, RaftFiles
 from swarmlet.raft.recovery import salvage
+from swarmlet.store.authors import USER
+from swarmlet.transport.peer_user import name_of
 from swarmlet.util.files import replace_file, sync_directory
 
 _KEPT_PREFIX = "raft.damaged-"
@@ -96,6 +99,7 @@ def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callab
                 hostname="",
                 now=now,
                 rng=random.SystemRandom(),
+                author=pb.Author(kind=USER, name=name_of(os.getuid())),
             )
         except SwarmletError as error:
             last = max(state.path.glob(f"{_KEPT_PREFIX}*"), default=None)

@@ -50,7 +50,7 @@ class LocalNode(Protocol):
     def hostname(self) -> str: ...
     def info(self) -> pb.SwarmInfoResponse: ...
     def control(self, options: CallOptions = CallOptions()) -> ControlInterface: ...
-    async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse: ...
+    async def init(self, request: pb.SwarmInitRequest, author: pb.Author | None) -> pb.SwarmInitResponse: ...
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse: ...
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse: ...
     async def unlock(self, request: pb.SwarmUnlockRequest) -> pb.SwarmUnlockResponse: ...
@@ -63,6 +63,10 @@ def _servicer(node: LocalNode, dashboard: LazyDashboard) -> control_pb2_grpc.Loc
 
     async def info(_request: pb.SwarmInfoRequest, _context: _Context) -> pb.SwarmInfoResponse:
         return node.info()
+
+    async def init(request: pb.SwarmInitRequest, context: Any) -> pb.SwarmInitResponse:
+        init_as_user = functools.partial(node.init, author=await _socket_user(context))
+        return await _respond(node, init_as_user, request, context)
 
     async def backup(_request: pb.BackupRequest, context: Any) -> AsyncIterator[pb.BackupResponse]:
         author = await _socket_user(context)
@@ -80,7 +84,6 @@ def _servicer(node: LocalNode, dashboard: LazyDashboard) -> control_pb2_grpc.Loc
 
     config_networks = ConfigNetworks(lambda: node.engine_url)
     handlers: dict[str, Callable[[Any], Awaitable[object]]] = {
-        "Init": node.init,
         "Join": node.join,
         "Leave": node.leave,
         "Unlock": node.unlock,
@@ -91,7 +94,7 @@ def _servicer(node: LocalNode, dashboard: LazyDashboard) -> control_pb2_grpc.Loc
     }
     unary = {rpc: functools.partial(_respond, node, handler) for rpc, handler in handlers.items()}
     servicer = SimpleNamespace(
-        Info=info, Backup=backup, OpenDashboard=open_dashboard, ListProblems=problems, **unary
+        Info=info, Init=init, Backup=backup, OpenDashboard=open_dashboard, ListProblems=problems, **unary
     )
     return cast(control_pb2_grpc.LocalSwarmServicer, servicer)
 

@@ -21,7 +21,7 @@ import structlog
 
 from swarmlet.admission import CHECKS
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, PermissionDenied, SwarmletError, Unavailable
+from swarmlet.api.errors import PermissionDenied, SwarmletError, Unavailable
 from swarmlet.api.v1 import ca_pb2_grpc, control_pb2_grpc, dispatcher_pb2_grpc, raft_pb2_grpc
 from swarmlet.backups.scheduled.history import recall_backups
 from swarmlet.backups.scheduled.runner import BackupRunner
@@ -68,6 +68,7 @@ from swarmlet.node.manager.leader_contact import record_outages
 from swarmlet.node.manager.leaderless_log import log_leaderless
 from swarmlet.node.manager.membership import DIAL_TIMEOUT_SECONDS, MembershipReconciler, MembershipServicer
 from swarmlet.node.manager.own_certificate import sign_own
+from swarmlet.node.role import ManagerPortTaken
 from swarmlet.node.security.autolock import KeyReconciler
 from swarmlet.node.security.copies import answers_at, check_original
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
@@ -96,6 +97,7 @@ from swarmlet.transport.tls import caller_host
 from swarmlet.util.task_set import TaskSet, cancel, run_to_completion
 
 FORWARD_SECONDS = 10.0
+_PORT_ADVICE = "free the port, or choose another with --listen-addr, and give --advertise-addr the same port"
 
 log = structlog.get_logger(__name__)
 
@@ -215,7 +217,7 @@ class Manager:
     async def start(self) -> None:
         """Opens the ports, and starts Raft and the background tasks.
 
-        Raises SwarmletError if a port is taken, or if this server is a copy of a running manager's.
+        Raises ManagerPortTaken, or OriginalAnswers if this server is a copy of a running manager's.
         """
         node_id, dial = self.raft.node_id, Dialer(self._identity, AGENT_PROTOCOL)
         logged = self.raft.core.members.get(node_id, "")
@@ -310,9 +312,10 @@ class Manager:
             # A server whose start was cancelled may keep its port, and cannot be stopped.
             await run_to_completion(server.start())
         except RuntimeError as error:
-            hint = "choose another with --listen-addr, and give --advertise-addr the same port"
-            raise FailedPrecondition(
-                f"cannot listen on {join_address(host, port)}: {error}; {hint}"
+            # gRPC does not say why.
+            raise ManagerPortTaken(
+                f"cannot listen on {join_address(host, port)}: it is in use, or not an address of this host; "
+                f"{_PORT_ADVICE}"
             ) from error
         bootstrap_server = BootstrapServer(
             self._identity,
@@ -329,7 +332,10 @@ class Manager:
             # As gRPC's port does, these must answer at an advertised IPv6 address.
             host = "::"
         main_port, *alternates = tls_ports(port)
-        await bootstrap_server.start(host, main_port)
+        try:
+            await bootstrap_server.start(host, main_port)
+        except Unavailable as error:
+            raise ManagerPortTaken(f"{error.message}; {_PORT_ADVICE}") from error
         for alternate in alternates:
             try:
                 await bootstrap_server.start(host, alternate)

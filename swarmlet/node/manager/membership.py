@@ -227,6 +227,10 @@ class MembershipReconciler:
                     changed.manager_status.CopyFrom(desired)
                 if current is None:
                     changed.manager_since.FromDatetime(self._now())
+        cluster = view.cluster()
+        if cluster is not None and 0 < cluster.former_manager_count <= len(addresses):
+            with transaction.edit(cluster) as restored:
+                restored.former_manager_count = 0
 
     def _status_of(
         self, node_id: str, addresses: dict[str, str], reachable: frozenset[str]

@@ -236,6 +236,9 @@ class _Servicer(ControlServicer, LocalSwarmServicer):
         await self._take("UpdateNode", request, context)
         node = next(n for n in self._daemon.nodes if n.id == request.node_id)
         node.spec.CopyFrom(request.spec)
+        is_able = node.status.state == pb.NODE_STATE_READY and not node.description.promotion_error
+        if node.spec.role == pb.NODE_ROLE_MANAGER and is_able:
+            node.manager_status.SetInParent()
         return pb.UpdateNodeResponse(node=node, warnings=self._daemon.warnings)
 
     async def RemoveNode(self, request: Any, context: Any) -> Any:

@@ -34,7 +34,7 @@ class FakeNode:
     def known_networks(self) -> dict[str, pb.Network]:
         return {}
 
-    async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
+    async def init(self, request: pb.SwarmInitRequest, author: pb.Author | None) -> pb.SwarmInitResponse:
         self._record(request)
         return pb.SwarmInitResponse(node_id="one")
 

@@ -297,7 +297,7 @@ async def test_a_join_that_is_cancelled_twice_still_stops_what_it_has_started(tm
     """First its deadline passes, and then its client hangs up."""
     starting, stopping, may_stop, stopped = (asyncio.Event() for _ in range(4))
 
-    async def start(_):
+    async def start(_, **__):
         starting.set()
         await asyncio.Future()
 

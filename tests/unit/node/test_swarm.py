@@ -47,7 +47,7 @@ async def test_a_raft_join_is_retried_even_if_the_managers_own_log_lists_it_as_a
         if (response := responses.pop(0)) is not None:
             raise response
 
-    node = cast(SwarmNode, SimpleNamespace(manager=manager, _try_join=try_join))
+    node = cast(SwarmNode, SimpleNamespace(manager=manager, _try_join=try_join, _note_role_failure=Mock()))
     await SwarmNode._join_group(node, manager)
 
     assert responses == []
@@ -60,6 +60,7 @@ async def test_a_manager_whose_ports_are_in_use_leaves_nothing_behind(
 
     class TakenPorts:
         sign_own_certificate = None
+        raft = SimpleNamespace(core=SimpleNamespace(last_index=1))
 
         def __init__(self, **_: object) -> None:
             done.append("made")

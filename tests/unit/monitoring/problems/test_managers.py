@@ -38,3 +38,12 @@ def test_a_node_that_went_down_before_all_managers_came_is_told_how_to_return(ho
 
     assert ("All managers were replaced" in problem.reason) is is_replaced
     assert ("swarm join-token worker" in problem.advice) is is_replaced
+
+
+def test_drained_nodes_are_noted_but_no_problem():
+    view_model = shown(a_node("one"), a_node("two", availability=pb.NODE_AVAILABILITY_DRAIN))
+
+    assert view_model.problems == []
+    assert view_model.notes() == [
+        'two is drained, and gets no tasks until "swarmlet node update --availability active two".'
+    ]

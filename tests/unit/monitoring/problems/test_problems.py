@@ -15,6 +15,7 @@ from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.rows import node_row, service_row
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.rules.tasks.slot_tasks import group_slots
+from swarmlet.rules.tasks.task_errors import LOST_MESSAGE
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_job, a_node, a_service, a_task
 
@@ -528,6 +529,19 @@ def test_a_past_power_loss_is_not_given_as_the_reason_for_a_later_service_start(
 
     assert judged(service, first, task_of(service, "starting"))[2] == "power loss"
     assert judged(service, first, drained, task_of(service, "starting")) is None
+
+
+@pytest.mark.parametrize("state", [pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_COMPLETED])
+@pytest.mark.parametrize(("error", "is_blamed"), [(LOST_MESSAGE, False), ("exit 1", True)])
+def test_a_power_cut_is_not_blamed_on_the_last_update(state, error, is_blamed):
+    service = a_paused_service()
+    service.update_status.state = state
+    service.update_status.completed_at.FromDatetime(NOW - timedelta(minutes=2))
+    ended = task_of(service, "failed", error=error, desired="shutdown", ago=2)
+
+    problem = problem_of(service, ended, task_of(service, "starting"))
+
+    assert ("service rollback" in problem.advice) == problem.facts["undo"] == is_blamed
 
 
 def a_paused_service():

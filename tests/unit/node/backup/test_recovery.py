@@ -55,7 +55,9 @@ def test_the_surviving_manager_keeps_all_state_and_becomes_the_only_manager(mana
     assert done.members == {"one": "10.0.0.9:2377"}
     for table, former in zip(store.view.all_tables(), before.view.all_tables(), strict=True):
         assert {value.id for value in table} == {value.id for value in former}
-    assert store.view.cluster() == before.view.cluster()
+    assert store.view.cluster().former_manager_count == before.view.nodes.count("manager", True)
+    for name in ("id", "spec", "root_ca", "join_tokens"):
+        assert getattr(store.view.cluster(), name) == getattr(before.view.cluster(), name)
     assert store.view.services.get(manager_dir.service.id) == before.view.services.get(manager_dir.service.id)
     roles = {node.id: node.spec.role for node in store.view.nodes}
     assert roles == {

@@ -55,7 +55,7 @@ async def test_a_regular_file_at_the_socket_path_is_refused_and_not_deleted(tmp_
 async def test_the_error_for_a_full_disk_names_the_cause(
     file: str | None, told_file: str, tmp_path: Path
 ) -> None:
-    async def init(_: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
+    async def init(_: pb.SwarmInitRequest, author: pb.Author) -> pb.SwarmInitResponse:
         # As `write` raises it, which knows no names.
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), file)
 

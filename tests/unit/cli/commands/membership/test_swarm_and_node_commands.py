@@ -229,6 +229,25 @@ def test_promote_and_demote_print_their_result(cluster: FakeDaemon) -> None:
     assert [request.force for request in cluster.asked(pb.UpdateNodeRequest)] == [False, False, True]
 
 
+def test_promote_fails_with_the_nodes_error_also_when_it_is_repeated(cluster: FakeDaemon) -> None:
+    cluster.nodes[0].description.promotion_error = "cannot listen on 10.0.0.2:2377"
+
+    for _ in range(2):
+        result = cluster.run("node", "promote", "two")
+
+        assert (result.exit_code, result.stdout) == (1, "")
+        assert "node two cannot become a manager: cannot listen on 10.0.0.2:2377" in result.stderr
+
+
+def test_the_promotion_of_a_node_that_is_down_is_pending(cluster: FakeDaemon) -> None:
+    cluster.nodes[0].status.state = pb.NODE_STATE_DOWN
+
+    result = cluster.run("node", "promote", "two")
+
+    assert result.exit_code == 0 and "The promotion of node two is pending" in result.stdout
+    assert cluster.nodes[0].spec.role == pb.NODE_ROLE_MANAGER
+
+
 def test_forced_demote_and_leave_print_warnings_and_succeed(cluster: FakeDaemon) -> None:
     cluster.warnings = ["it keeps its vote"]
 
