@@ -73,9 +73,10 @@ def _rotate_secrets(context: PlanContext, held_back: list[SlotUpdate]) -> list[A
                 updates.TaskFailed(rollout.describe_failure(context, failed), is_done=is_done(failed)),
             )
         ]
-    return rollout.advance(context, slots, pb.REPLACEMENT_CAUSE_SECRET) or [
-        send(context, updates.RotationEnded())
-    ]
+    if actions := rollout.advance(context, slots, pb.REPLACEMENT_CAUSE_SECRET):
+        return actions
+    settling = filter(None, (rollout.settle_wait(context, slot) for slot in slots))
+    return [*settling] or [send(context, updates.RotationEnded())]
 
 
 def _has_absent_nodes(context: PlanContext, slots: list[SlotUpdate]) -> bool:

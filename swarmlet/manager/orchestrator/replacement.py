@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import has_served, is_desired_up, is_occupying
+from swarmlet.api.taskstate import has_served, is_desired_up, is_occupying, is_ready
 from swarmlet.manager.orchestrator import budget
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait
 from swarmlet.manager.orchestrator.context import PlanContext
@@ -87,7 +87,9 @@ def budget_wait(context: PlanContext, task: pb.Task, *, is_prepared_for: bool = 
     if (wait := context.budget.why_wait(task)) is None:
         return None
     # A budget of 0 counts no missing replica, so only the task's successor can end the wait.
-    return Wait(f"{wait.reason}.", is_stall=wait.is_stalled and not context.budget.limit, budget=wait)
+    successors = (other for other in context.view.tasks.find("slot", slot_key(task)) if other.id != task.id)
+    is_stall = wait.is_stalled and not context.budget.limit and not any(map(is_ready, successors))
+    return Wait(f"{wait.reason}.", is_stall=is_stall, budget=wait)
 
 
 def force_replace(

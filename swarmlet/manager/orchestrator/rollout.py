@@ -17,7 +17,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, has_closed_port, is_ready, is_running, is_unhealthy
 from swarmlet.api.updatestate import tolerates
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
-from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.replacement import Cause, ask_to_replace, ask_to_stop
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.slot_updates import (
@@ -27,6 +27,7 @@ from swarmlet.manager.orchestrator.slot_updates import (
     is_of_update,
     no_node_until,
 )
+from swarmlet.manager.orchestrator.tasks import was_assigned
 from swarmlet.manager.orchestrator.update_events import fail_update, send
 from swarmlet.manager.orchestrator.update_waits import waits_of
 from swarmlet.rules.services import updates
@@ -58,9 +59,11 @@ def actions_at_rest(context: PlanContext, slots: Sequence[SlotTasks]) -> list[Ac
         return [send(context, updates.Started())]
     if updates.is_verified(service):
         return []
-    is_release = classify(service.previous_spec, service.spec) is Change.RELEASE
-    if slots and is_release and service.HasField("previous_spec") and not service.update_status.state:
+    is_release = classify(updates.last_good_spec(service), service.spec) is Change.RELEASE
+    has_nodes = bool(slots) and all(was_assigned(slot.task) for slot in slots)
+    if is_release and has_nodes and not service.update_status.state:
         # A release to a stopped service finds no outdated task, and has to prove itself all the same.
+        # Nothing shows that it is to blame for a replica without a node.
         return [send(context, updates.Started())]
     return [*_waits_to_run_well(context, slots)] or [send(context, updates.Verified())]
 
@@ -117,6 +120,10 @@ def advance(context: PlanContext, slots: list[SlotUpdate], cause: Cause) -> list
         elif waits := _waits_in_batch(context, slot):
             places -= 1
             actions += waits
+        elif cause == pb.REPLACEMENT_CAUSE_SECRET and (settling := settle_wait(context, slot)):
+            # A rotation has no first batch that proves it.
+            places -= 1
+            actions += [settling, *slot.waits]
         elif slot.replaced is not None:
             stop = ask_to_stop(context, slot.replaced, "the next batch is due")
             places -= isinstance(stop, Wait)
@@ -130,6 +137,15 @@ def advance(context: PlanContext, slots: list[SlotUpdate], cause: Cause) -> list
             places -= 1
             actions += slot.waits
     return actions or [Wait()]
+
+
+def settle_wait(context: PlanContext, slot: SlotUpdate) -> Wait | None:
+    """Returns the wait for a new task to run for so long that a wrong setting would have ended it."""
+    if not slot.is_replaced or slot.reached_at is None:
+        return None
+    return wait_for(
+        f"{slot.task.name} has to keep running for a moment.", slot.reached_at, SETTLE, context.now
+    )
 
 
 def _waits_in_batch(context: PlanContext, slot: SlotUpdate) -> list[Wait]:

@@ -37,6 +37,7 @@ from swarmlet.store.watch import ObjectChange
 
 NEW_SLOTS_PER_PASS_MAX = 2_000
 """Limits the duration of one pass. The remaining slots are created in the next pass."""
+_PARALLELISM = Wait("Another replica has to start before the next one stops.")
 
 ContextOf = Callable[[pb.Service], PlanContext]
 
@@ -179,8 +180,8 @@ def plan_slots(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconcile
         waits.append([])
         for action in slot_actions(context, slot):
             takeovers -= (is_takeover := isinstance(action, Act) and action.is_takeover)
-            actions += [] if is_takeover and takeovers < 0 else [action]
-            waits[-1] += [action] if isinstance(action, Wait) else []
+            actions.append(allowed := _PARALLELISM if is_takeover and takeovers < 0 else action)
+            waits[-1] += [allowed] if isinstance(allowed, Wait) else []
         yield
     actions += yield from rollout_actions(context, slots, waits)
     carry_out(actions, plan)

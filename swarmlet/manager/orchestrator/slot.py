@@ -31,6 +31,7 @@ from swarmlet.manager.orchestrator.stand_ins import awaited_until, leftovers, wh
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, start_prepared, time_of
 from swarmlet.manager.reconcile import patch
 from swarmlet.placement.overlap import STAND_IN_DELAY, exclude_each_other, guarded_share
+from swarmlet.rules.services.updates import is_verified
 from swarmlet.rules.tasks.slot_tasks import (
     SlotTasks,
     ended_by_itself,
@@ -39,7 +40,7 @@ from swarmlet.rules.tasks.slot_tasks import (
     waits_for_node,
 )
 from swarmlet.rules.tasks.stop_settings import grace_period_ns, stopped_until
-from swarmlet.store.tables import data_of
+from swarmlet.store.tables import data_of, slot_key
 from swarmlet.store.volumes import claimed_keys
 
 OVERLAP_MAX = timedelta(seconds=10)
@@ -126,8 +127,11 @@ def _pair_of(context: PlanContext, desired: list[pb.Task]) -> tuple[pb.Task, pb.
     has_taken_over = context.is_done(new) or (
         context.is_viable(new) and not (is_starting(new) or is_unhealthy(new))
     )
-    # While the update is paused, a new task does not replace an old task that serves.
-    return (old, None) if context.is_paused and context.is_up(old) and not has_taken_over else (new, old)
+    if not context.is_paused or has_taken_over:
+        return new, old
+    # While the update is paused, the old task stays. If it has to move, it gets a successor that works.
+    is_worse = context.is_good(old) and not context.is_good(new) and not is_verified(context.service)
+    return (old, None) if context.is_up(old) or is_worse else (new, old)
 
 
 def _is_wanted(context: PlanContext, new: pb.Task, old: pb.Task) -> bool:
@@ -247,8 +251,9 @@ def _start_after_predecessors(
         until, old = max(deadlines, key=lambda deadline: deadline[0])
         hostname = context.view.hostname(old.node_id)
         reason = f"{task.name} waits for {hostname}, where its predecessor may still run."
-        # `wait_of` explains the wait for a predecessor whose node can report.
-        return Wait(reason if context.node_fit(old) is NodeFit.LOST else "", until=until)
+        # `wait_of` explains the wait for a task of the same slot whose node can report.
+        is_explained = slot_key(old) == slot_key(task) and context.node_fit(old) is not NodeFit.LOST
+        return Wait("" if is_explained else reason, until=until)
     missing_service = next((service.spec.name for service in context.missing_services), "")
     return Act(f"start {task.name}", start_prepared(task.id, missing_service))
 

@@ -35,7 +35,7 @@ def waits_of(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
     """Returns what a slot that holds the update back waits for; at least one wait."""
     task = slot.slot.awaited or slot.task
     name = task.name if task.slot else task.service_name
-    since = time_of(task.updated_at)
+    since = max(time_of(other.updated_at) for other in slot.slot.tasks)
     if wait := wait_of(task, stopping_tasks(slot.slot.tasks), context.view.hostname):
         # Only the orchestrator lets a prepared task start.
         is_stall = wait.is_routine and is_desired_ready(task) and task.status.state == pb.TASK_STATE_READY
@@ -74,7 +74,11 @@ def wait_actions(context: PlanContext, actions: Sequence[Action]) -> list[Action
     stalled_for = timedelta_from_ns(status.stalled_ns)
     if status.wait.is_stall:
         stalled_for += max(context.now - time_of(status.wait.since), timedelta(0))
-    if is_stall and stalled_for >= STALL_MAX:
+    if is_stall and lasting and stalled_for >= STALL_MAX:
+        # The stall may have ended while there was no leader.
+        tasks = filter(is_running, context.view.tasks.find("service", context.service.id))
+        if reports := list(filter(None, map(context.wait_for_report, tasks))):
+            return [*reports]
         message = f"{context.service.spec.name}: no progress for 10 minutes. {waits[0].reason.rstrip('.')}"
         return [send(context, updates.TaskFailed(message))]
     if (stored.reasons, stored.is_stall) != (status.wait.reasons, status.wait.is_stall):

@@ -62,7 +62,8 @@ def test_the_stable_revision_and_the_previous_spec_get_the_secret_before_any_tas
 FIRST_SLOTS = {
     "starting": (0, fresh(1, STARTING), [2], None),
     "interrupted": (0, fresh(1, FAILED, is_stopped=False, status={"interrupted": True}), [2], None),
-    "running": (0, fresh(1, ran=-1), [2, 3], None),
+    "settling": (0, fresh(1, ran=-1), [2], 1),
+    "settled": (0, fresh(1, ran=-2), [2, 3], None),
     "in its delay": (10, fresh(1, ran=-9), [2], 1),
     "after its delay": (10, fresh(1, ran=-10), [2, 3], None),
     "given up": (0, stale(1, FAILED), [1, 2], None),

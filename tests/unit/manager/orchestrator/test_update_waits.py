@@ -6,6 +6,8 @@ from unittest import mock
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.manager.orchestrator.actions import Wait
+from swarmlet.manager.orchestrator.context import REPORT_POLL, PlanContext
 from swarmlet.rules.services import updates
 from swarmlet.store.updates import after_event
 from tests.builders import a_service
@@ -229,3 +231,36 @@ def test_quick_steps_of_an_update_store_no_wait():
         cluster.run(60, until=is_completed(cluster))
 
         assert stored_waits == []
+
+
+def test_a_stall_pauses_nothing_before_its_node_has_reported_to_a_new_leader():
+    with settled(a_web(2, parallelism=1)) as cluster:
+        cluster.update_service(image="image:2")
+        cluster.run(2)
+        silence = mock.patch.object(
+            PlanContext, "wait_for_report", lambda context, _: Wait(until=context.now + REPORT_POLL)
+        )
+
+        with silence:
+            close_port(cluster, 620)
+
+        cluster.run(120, until=is_completed(cluster))
+
+
+def test_an_update_waits_for_the_grace_period_of_a_removed_service_on_its_volume():
+    def a_database():
+        service = a_web(1, image="hour of stopping")
+        container = service.spec.task_template.container_spec
+        container.stop_grace_period_ns = 2 * HOUR * SECOND
+        container.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
+        return service
+
+    with settled(a_database(), nodes=1) as cluster:
+        cluster.commit(lambda tx: tx.delete(pb.Service, cluster.service().id))
+        cluster.run(5)
+        cluster.add(a_database())
+        cluster.run(5)
+
+        cluster.update_service(image="image:2")
+
+        cluster.run(HOUR + 120, until=is_completed(cluster))
