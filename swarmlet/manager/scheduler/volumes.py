@@ -211,7 +211,7 @@ class Bindings:
         for name in binding.volumes:
             if claim_of(view, VolumeKey(name)) is not None:
                 continue
-            if self._planned.get(name):
+            if self._planned.get(name) and not binding.keys:
                 return self._placed[name]
             if pins_by_default(view, task, name):
                 sharers = filter(is_desired_up, view.tasks.find("local_volume", name))

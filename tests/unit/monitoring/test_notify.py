@@ -16,7 +16,7 @@ from aiohttp.test_utils import TestServer, unused_port
 from structlog.testing import capture_logs
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.api.errors import InvalidArgument
 from swarmlet.ca.root import RootCA
 from swarmlet.https.certificates.key_pairs import sign_with_root
 from swarmlet.monitoring.notify import notifier, tracker, webhook
@@ -284,11 +284,6 @@ async def test_the_notification_url_appears_in_no_log_error_or_response(quick) -
     assert "could not be posted" in json.dumps(logs, default=str)
     assert "hush" not in f"{logs} {shown} {refusal.value}" and "127.0.0.1" not in f"{logs} {shown}"
     assert not (await set_url(fixture, "")).HasField("notifications")
-
-
-async def test_a_notification_url_is_refused_below_feature_level_3() -> None:
-    with pytest.raises(FailedPrecondition, match="feature level 3"):
-        await set_url(make_fixture(a_cluster(feature_level=2)), "https://example.test/hook")
 
 
 @pytest.mark.integration

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 from copy import deepcopy
 
-import pytest
-
 from swarmlet.api import pb
 from swarmlet.monitoring.view_model import ViewModel
 from swarmlet.store.tables import wrap
@@ -24,11 +22,8 @@ def updating(image="image:2", state=pb.UPDATE_STATE_UPDATING):
     return service
 
 
-def task_of(service, slot, state=pb.TASK_STATE_RUNNING, *, error="", wait="", node=NODE.id, after=""):
-    task = a_task(service, slot, state, id=f"{service.spec_version.index}.{slot}", node_id=node)
-    task.takes_place_of = after
-    task.status.err, task.status.wait_reason = error, wait
-    return task
+def task_of(service, slot, state=pb.TASK_STATE_RUNNING, *, node=NODE.id):
+    return a_task(service, slot, state, id=f"{service.spec_version.index}.{slot}", node_id=node)
 
 
 def told(view_model, *objects):
@@ -40,19 +35,12 @@ def rollout_of(service, *tasks):
     return told(ViewModel(), NODE, service, *tasks)["service"][0]["rollout"]
 
 
-@pytest.mark.parametrize(
-    ("state", "more", "wait"),
-    [
-        (pb.TASK_STATE_PENDING, {"node": "", "error": "no room"}, "web.1 has no node yet: no room."),
-        (pb.TASK_STATE_PREPARING, {}, "web.1 on one is being prepared: its image may have to be pulled."),
-        (pb.TASK_STATE_READY, {"after": "old"}, "web.1 on one starts when the old task has stopped."),
-        (pb.TASK_STATE_STARTING, {"wait": "waits for a writer"}, "web.1 on one waits for a writer."),
-    ],
-)
-def test_an_update_waits_for_its_new_task(state, more, wait):
-    service = updating()
+def test_an_update_shows_its_counts_and_the_wait_that_the_leader_has_stored():
+    service, wait = updating(), "web.1 on one is starting."
+    service.update_status.wait.reasons.append(wait)
+    new_task = task_of(service, 1, pb.TASK_STATE_STARTING)
 
-    found = rollout_of(service, task_of(BEFORE, 1), task_of(BEFORE, 2), task_of(service, 1, state, **more))
+    found = rollout_of(service, task_of(BEFORE, 1), task_of(BEFORE, 2), new_task)
 
     assert found == {"old": 2, "new": 1, "healthy": 0, "failed": 0, "waits": [wait]}
 

@@ -71,7 +71,7 @@ def test_a_split_folder_is_critical_until_a_claim_supersedes_the_other_copy():
     (problem,) = problems(written="ab", writes=pb.FOLDER_WRITES_DATA)
 
     assert problem["severity"] == "critical"
-    assert "swarmlet volume claim data a" in problem["advice"]
+    assert "swarmlet volume claim data b" in problem["advice"]
     assert titles(claim, written="ab", writes=pb.FOLDER_WRITES_DATA) == []
 
 
