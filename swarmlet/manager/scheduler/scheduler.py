@@ -2,7 +2,8 @@
 
 The controller has one key, so that all pending tasks are planned together and spread evenly. Tasks with a
 desired state of READY are placed too: they are prepared while they wait. The cost of a pass depends on the
-number of nodes and on the services that have pending tasks, not on the tasks of other services.
+number of nodes and on the services that have pending tasks, not on the tasks of other services. A task that
+fits nowhere is left out until its service changes, or room may have come free.
 """
 
 from __future__ import annotations
@@ -70,10 +71,16 @@ class Scheduler:
         self._expects_reports = memory is not None
         self._node_set = node_set or NodeSet()
         self._first_plan_at: datetime | None = None
+        self._unplaceable: dict[str, set[str]] = {}
+        """By service id, the ids of the tasks that fit on no node, and whose status says why."""
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
         """Returns the scheduler's only key if the change may affect a pending task's placement; else none."""
         value = change.current
+        if isinstance(value, pb.Node | pb.Cluster) or _left_its_node(change):
+            self._unplaceable.clear()
+        elif isinstance(value, pb.Task | pb.Service):
+            self._unplaceable.pop(value.service_id if isinstance(value, pb.Task) else value.id, None)
         if isinstance(value, (pb.Node, pb.VolumeClaim)):
             return [KEY]
         if isinstance(value, pb.Cluster):
@@ -97,12 +104,17 @@ class Scheduler:
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
         """Returns the scheduler's only key, which stands for one pass over all pending tasks."""
+        self._unplaceable.clear()
         return [KEY]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         """Plans to assign every pending task to a node, or to store why the task has to wait."""
         plan = ReconcilePlan()
-        waiting = [task for task in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_desired_up(task)]
+        waiting = [
+            task
+            for task in view.tasks.find("state", pb.TASK_STATE_PENDING)
+            if task.id not in self._unplaceable.get(task.service_id, ()) and is_desired_up(task)
+        ]
         self._first_plan_at = self._first_plan_at or now
         if self._expects_reports and not is_over(self._first_plan_at + FIRST_REPORTS, FIRST_REPORTS, now):
             waiting = [task for task in waiting if not _awaits_reports(view, task, plan, now)]
@@ -110,7 +122,9 @@ class Scheduler:
             room = MemoryRoom(view, self._memory, now)
             writer_waits = None if self._is_trial else WriterWaits(view)
             bindings = Bindings(view, is_trial=self._is_trial)
-            context = _Pass(view, self._node_set, bindings, room, plan, now, writer_waits)
+            # A change during the pass drops these sets from the scheduler, and so what the pass adds to them.
+            unplaceable = {t.service_id: self._unplaceable.setdefault(t.service_id, set()) for t in waiting}
+            context = _Pass(view, self._node_set, bindings, room, plan, now, writer_waits, unplaceable)
             plan.gradual = _place_all(context, waiting)
         return plan
 
@@ -124,6 +138,7 @@ class _Pass:
     plan: ReconcilePlan
     now: datetime
     writer_waits: WriterWaits | None
+    unplaceable: dict[str, set[str]]
     placed_slots: dict[str, dict[int, str]] = field(default_factory=dict)
     """The node ids that this pass has chosen, by service id and slot. They may not be stored yet."""
 
@@ -468,7 +483,18 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
                 context, task, ("no suitable node (each has the volume of another replica)", VOLUME)
             )
         else:
-            yield from _set_pending_reason(context, task, pipeline.explain())
+            yield from _leave_pending(context, task, pipeline.explain())
+
+
+def _leave_pending(context: _Pass, task: pb.Task, explanation: tuple[str, str]) -> Iterator[Edit]:
+    """Stores why no node passes the task's filters. Once that is stored, later passes may skip the task.
+
+    They may not if data, measured memory or this pass's reservations have a part in it.
+    """
+    yield from _set_pending_reason(context, task, explanation)
+    is_final = not (has_mounts(task) or context.room.has_refused or context.node_set.booked)
+    if is_final and _is_explained(task, explanation, None):
+        context.unplaceable[task.service_id].add(task.id)
 
 
 def _ranking(
