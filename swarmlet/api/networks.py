@@ -134,7 +134,13 @@ def subnets_of(network: pb.Network) -> list[IPNetwork]:
     """Returns the subnets that the network reserves in the cluster; none for a node-local network."""
     if is_node_local(network):
         return []
-    return [ipaddress.ip_network(config.subnet) for config in ipam_configs(network) if config.subnet]
+    return [_parse_subnet(config.subnet) for config in ipam_configs(network) if config.subnet]
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _parse_subnet(text: str) -> IPNetwork:
+    """Cached, because each new network is compared with all others."""
+    return ipaddress.ip_network(text)
 
 
 def is_attached(node: pb.Node) -> bool:

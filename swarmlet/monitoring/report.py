@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from contextlib import aclosing
 from typing import TYPE_CHECKING
@@ -17,6 +18,8 @@ from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 
 if TYPE_CHECKING:
     from swarmlet.control.serving.frontend import Node
+
+SERVICES_AT_A_TIME = 50
 
 
 async def report(
@@ -35,7 +38,9 @@ async def report(
         view_model, is_current = await _read(node, STALE), False
     view_model.set_quorum_status(await read_quorum_status(node, NO_STANDING))
     now = time.time()
-    view_model.changes(now, is_complete=True)
+    for number, _ in enumerate(view_model.evaluate(now), start=1):
+        if number % SERVICES_AT_A_TIME == 0:
+            await asyncio.sleep(0)
     complete = problems, under_way = view_model.problems, view_model.under_way(now)
     if request.groups_alike:
         problems, under_way = grouped(problems), view_model.grouped_under_way(now)
@@ -52,7 +57,7 @@ async def report(
 
 async def _read(node: Node, options: CallOptions) -> ViewModel:
     """Reads one snapshot of the cluster into a new view model."""
-    view_model = ViewModel()
+    view_model = ViewModel(is_shown=False)
     async with aclosing(node.control(options).watch(EVERYTHING)) as responses:
         async for response in responses:
             await apply_in_slices(view_model, response)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -72,7 +72,9 @@ class ViewModel:
     Update it with `apply` and `set_quorum_status`, and read it with `changes` and `snapshot`.
     """
 
-    def __init__(self, standing: Row = NO_STANDING) -> None:
+    def __init__(self, standing: Row = NO_STANDING, *, is_shown: bool = True) -> None:
+        """Without `is_shown`, no JSON is made: it is read only once, after `evaluate`."""
+        self._is_shown = is_shown
         self._rows: dict[str, dict[str, Row]] = {kind: {} for kind in ROWS}
         self._texts: dict[str, dict[str, str]] = {kind: {} for kind in ROWS}
         self._tasks_of: dict[str, dict[str, Row]] = defaultdict(dict)
@@ -133,7 +135,7 @@ class ViewModel:
         self._rows[kind][row["id"]] = row
         self._gone[kind].discard(row["id"])
         # A service's JSON includes its health, so `changes` writes it.
-        if kind == "service" or self._cache_json(kind, row):
+        if kind == "service" or (self._is_shown and self._cache_json(kind, row)):
             self._changed[kind].add(row["id"])
 
     def _cache_json(self, kind: str, row: Row) -> bool:
@@ -162,6 +164,16 @@ class ViewModel:
             if not self._tasks_of[service_id]:
                 del self._tasks_of[service_id]
             self._changed["service"].add(service_id)
+
+    def evaluate(self, now: float) -> Iterator[None]:
+        """Finds the problems of all objects, and yields after each service."""
+        moved = move_ends(self._rows["volume_claim"].values())
+        holders = claim_holders(self._rows["volume_claim"].values())
+        for service in self._rows["service"].values():
+            self._evaluate_service(service, now, moved, holders)
+            yield
+        self.problems = self._all_problems(now)
+        self._spread_notes = self._bunching.notes(self._rollouts.slots, now)
 
     def changes(self, now: float, *, is_complete: bool = False) -> str:
         """The changes since the last call, as JSON; empty if there are none.

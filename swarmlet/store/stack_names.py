@@ -12,8 +12,8 @@ from itertools import chain
 
 from swarmlet.api import networks, pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
 
 NAMES_MAX = 512
 """The limit per stack and network. The network object is rewritten for every address that is assigned."""
@@ -37,7 +37,7 @@ def remember_names(tx: Transaction, service: pb.Service) -> None:
         if not stack or network is None:
             continue
         record = _record_of(network, stack)
-        defined, removed = [*record.defined], [*record.removed, *sorted(names)]
+        defined, removed = [*record.defined], [*record.removed, *sorted(names - {*record.defined})]
         others = (other for other in tx.view.services.find("network", network_id) if other.id != service.id)
         if all(other.spec.labels.get(STACK_LABEL) != stack for other in others):
             defined, removed = [], [*removed, *defined]

@@ -336,6 +336,8 @@ class Dispatcher:
             return []
         for session in self.sessions:
             session.networks_changed([network.id])
+        if not change.differs(change_filters.network_facts):
+            return []
         view = self.store.view
         holders = view.nodes.find("guest_network", network.id)
         entries = [entry for node in holders for entry in standalone_containers.entry_ids(node)]

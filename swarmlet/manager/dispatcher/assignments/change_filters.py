@@ -36,6 +36,13 @@ def shown_network(network: pb.Network) -> pb.Network:
     return network_copy
 
 
+def network_facts(network: pb.Network) -> object:
+    """Returns the part of the network on which the endpoints of its services may depend."""
+    network_copy = shown_network(network)
+    network_copy.ClearField("stack_names")
+    return network_copy
+
+
 def endpoint_facts(node: pb.Node) -> object:
     """Returns the node's fields on which the endpoints of its tasks depend."""
     return node.status.state, is_silent(node), node.description.hostname
