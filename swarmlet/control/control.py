@@ -28,7 +28,7 @@ from swarmlet.control.resources.images import Images
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
 from swarmlet.control.resources.previews import Previews
-from swarmlet.control.resources.revisions import Revisions
+from swarmlet.control.resources.revision_list import Revisions
 from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.tasks import Tasks
 from swarmlet.control.resources.volumes import Volumes

@@ -28,8 +28,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.ca.identity import Identity
 from swarmlet.network.table import EndpointTable
-from swarmlet.transport.addresses import join_address, split_address
-from swarmlet.transport.bootstrap import AGENT_PROTOCOL, tls_ports
+from swarmlet.transport.addresses import join_address, split_address, tls_ports
+from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import CONNECT_SECONDS, admit_agent
 from swarmlet.transport.tls import Acceptor, client_context, first_connected, rotating_server_context
 from swarmlet.util.files import replace_file

@@ -16,9 +16,9 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
-from swarmlet.control.resources.networks import check_new_network
 from swarmlet.control.resources.service_admission import NewData, Request, Scope, admit
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
+from swarmlet.control.validation.new_network import check_new_network
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.https.routes.passwords import read_passwords
 from swarmlet.rules.routes.spec import password_secrets

@@ -1,25 +1,23 @@
-"""Derives a stack's deployments from its services' revisions, and plans changes without Compose files."""
+"""Derives a stack's deployments from its services' revisions, and the order in which they end."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from hashlib import sha256
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.compose.convert import Stack
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
 from swarmlet.control.resources.revisions import is_of_project, last_deployed_before, number_before
 from swarmlet.rules.data.writers import SINGLE_WRITER_LABEL, clear_default_writer, has_default_writer
-from swarmlet.rules.services.dependencies import dependencies_of
-from swarmlet.stack.plan import DeploymentPlan, make_plan, runs_once
+from swarmlet.rules.services.dependencies import dependencies_of, runs_once
 from swarmlet.stack.references import versions_of
-from swarmlet.stack.state import Cluster, State, read_state
+from swarmlet.stack.state import Cluster
 from swarmlet.store.lineage import dependencies_at, lineage
 
 _SPEC_DIGESTS_MAX = 250
@@ -190,54 +188,11 @@ async def read_histories(cluster: Cluster, stack: str) -> Histories:
     return histories
 
 
-async def plan_specs(
-    cluster: Cluster,
-    name: str,
-    histories: Histories,
-    specs: Iterable[pb.ServiceSpec],
-    reverse: bool = False,
-    revisions: Mapping[str, int] | None = None,
-) -> tuple[DeploymentPlan, State]:
-    """Plans to give services these specs, in the order of their dependencies. Raises SwarmletError.
-
-    `revisions` are, by name, those that services are rolled back to. Their dependencies count too.
-    """
-    revisions = revisions or {}
-    roles = {service: history.role for service, history in histories.items() if history.role.stack == name}
-    by_key = {roles[s.name].key if s.name in roles else histories[s.name].service.id: s for s in specs}
-    earlier = [
-        histories[service].role_at(number) for service, number in revisions.items() if service in roles
-    ]
-    needs = _all_needs([*roles.values(), *earlier])
-    order = {(key, need) for key in by_key for need in needs.get(key, ()) if need in by_key.keys() - {key}}
-    order = {(need, key) for key, need in order} if reverse else order
-    stack = replace(
-        Stack(name, (), (), (), (), by_key, {key: sorted(n for k, n in order if k == key) for key in by_key}),
-        completing={role.key for role in roles.values() if role.must_complete},
-        inactive=histories.keys() - {spec.name for spec in by_key.values()},
-        is_project=any(histories[service].is_of_project for service in roles),
-    )
-    state = replace(
-        await read_state(cluster, stack), services={n: history.service for n, history in histories.items()}
-    )
-    plan = make_plan(stack, state)
-    exact = [
-        replace(
-            c,
-            spec=by_key[c.key],
-            kept_versions=versions_of(by_key[c.key]),
-            revision=revisions.get(c.spec.name, 0),
-        )
-        for c in plan.services
-    ]
-    return replace(plan, services=exact, warnings=(), is_deployment=False, is_partial=True), state
-
-
 def needed_services(histories: Histories, stack: str) -> dict[str, set[str]]:
     """By name, the services of the stack that each one depends on, directly or not."""
     roles = {name: history.role for name, history in histories.items() if history.role.stack == stack}
     names = {role.key: name for name, role in roles.items()}
-    needs = _all_needs(roles.values())
+    needs = all_needs(roles.values())
     return {
         name: {names[need] for need in needs[key] if need in names} - {name} for key, name in names.items()
     }
@@ -288,7 +243,7 @@ def _goes_beyond(deployment: PastDeployment, history: ServiceHistory, rollback: 
     return all(matters(changes_between(revision, rollback)) for revision in between)
 
 
-def _all_needs(roles: Iterable[pb.Dependencies]) -> dict[str, set[str]]:
+def all_needs(roles: Iterable[pb.Dependencies]) -> dict[str, set[str]]:
     """Returns the transitive dependencies of each service, by key."""
     needs: dict[str, set[str]] = {}
     for role in roles:

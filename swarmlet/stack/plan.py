@@ -12,9 +12,7 @@ from dataclasses import dataclass, replace
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.modes import is_job
 from swarmlet.api.networks import is_encrypted
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.compose.convert import Stack
@@ -29,6 +27,7 @@ from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.rules.data.writers import mark_writer_like
 from swarmlet.rules.routes.spec import route_name
+from swarmlet.rules.services.dependencies import runs_once
 from swarmlet.stack.checks import check, refused_secrets, refused_users
 from swarmlet.stack.references import Ids, refer_by_id, versions_of
 from swarmlet.stack.route_moves import RouteMove, plan_moves
@@ -204,12 +203,6 @@ def make_plan(
 def is_paused(service: pb.Service) -> bool:
     """Whether the service's rollout is paused, so that an update without changes resumes it."""
     return service.update_status.state in PAUSED
-
-
-def runs_once(service: pb.Service) -> bool:
-    """Whether the service is an unscheduled job, or others wait for its completion."""
-    mode = service.spec.mode
-    return service.dependencies.must_complete or (is_job(mode) and not schedule_of(mode))
 
 
 def published(spec: pb.ServiceSpec) -> list[Hashable]:

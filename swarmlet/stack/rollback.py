@@ -24,7 +24,6 @@ from swarmlet.stack.history import (
     is_by_hand,
     matters,
     past_deployments,
-    plan_specs,
     read_histories,
     truncated_histories,
 )
@@ -32,6 +31,7 @@ from swarmlet.stack.migrations import is_migration, plan_migration
 from swarmlet.stack.plan import DeploymentPlan, is_paused, published
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
+from swarmlet.stack.stored_specs import plan_specs
 from swarmlet.store.lineage import lineage
 
 

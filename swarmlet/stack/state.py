@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.compose.convert import Stack
 from swarmlet.control.validation.other_stacks import sharing_stack
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
 from swarmlet.stack.references import versions_of
+
+if TYPE_CHECKING:
+    from swarmlet.compose.convert import Stack
 
 
 class Cluster(Protocol):

@@ -7,7 +7,7 @@ without other free addresses assigns them to anybody.
 from __future__ import annotations
 
 from swarmlet.api import pb
-from swarmlet.store.store import Transaction
+from swarmlet.store.transaction import Transaction
 
 FORMER_ADDRESSES_MAX = 64
 """The limit per network. The network object is rewritten for every address that is assigned."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
@@ -11,7 +11,9 @@ from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.rules.routes.spec import is_guarded, route_name, target_ports, wildcard_of
 from swarmlet.rules.services.updates import last_good_spec
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import ObjectChange
+
+if TYPE_CHECKING:
+    from swarmlet.store.watch import ObjectChange
 
 
 class ServiceRoute(NamedTuple):

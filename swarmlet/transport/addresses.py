@@ -10,7 +10,11 @@ from contextlib import suppress
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 
 DEFAULT_PORT = 2377
-"""Docker's cluster management port: gRPC here. Managers have more: see `transport.bootstrap.tls_ports`."""
+"""Docker's cluster management port: gRPC here. Managers have more: see `tls_ports`."""
+PORT_OFFSET = 1
+"""The join port's offset from the cluster port."""
+ALTERNATE_PORT = 7946
+"""A second join port. Docker Swarm gossips on it, so firewalls set up for Docker let it through."""
 
 _LABEL = r"[A-Za-z0-9_%:-]{1,63}"
 _HOST = re.compile(rf"{_LABEL}(\.{_LABEL})*\.?")
@@ -100,3 +104,12 @@ def is_ip_address(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def tls_ports(cluster_port: int) -> tuple[int, ...]:
+    """Returns a manager's join ports, in the order in which to try them.
+
+    Only a manager on the default port has the alternate one, because several may share an address.
+    """
+    main_port = cluster_port + PORT_OFFSET
+    return (main_port, ALTERNATE_PORT) if cluster_port == DEFAULT_PORT else (main_port,)

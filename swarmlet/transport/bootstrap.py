@@ -48,7 +48,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca import renewal_proof, tokens
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
-from swarmlet.transport.addresses import DEFAULT_PORT, join_address, plain_host, split_address
+from swarmlet.transport.addresses import PORT_OFFSET, join_address, plain_host, split_address, tls_ports
 from swarmlet.transport.tls import (
     Acceptor,
     anonymous_context,
@@ -65,10 +65,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-PORT_OFFSET = 1
-"""The join port's offset from the cluster port."""
-ALTERNATE_PORT = 7946
-"""A second join port. Docker Swarm gossips on it, so firewalls set up for Docker let it through."""
 PEER_PROTOCOL = "swarmlet-raft/1"
 """Requested in the handshake (ALPN) by a manager that calls another one for raft: see `dialer`."""
 AGENT_PROTOCOL = "swarmlet-agent/1"
@@ -97,15 +93,6 @@ Admit = Callable[[asyncio.BaseTransport], asyncio.Protocol]
 """Returns what handles the connection of a caller. Raises SwarmletErrors for refused callers."""
 R = TypeVar("R", pb.GetRootCertificateResponse, pb.IssueCertificateResponse)
 Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificateResponse]]
-
-
-def tls_ports(cluster_port: int) -> tuple[int, ...]:
-    """Returns a manager's join ports, in the order in which to try them.
-
-    Only a manager on the default port has the alternate one, because several may share an address.
-    """
-    main_port = cluster_port + PORT_OFFSET
-    return (main_port, ALTERNATE_PORT) if cluster_port == DEFAULT_PORT else (main_port,)
 
 
 class BootstrapServer:

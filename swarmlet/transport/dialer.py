@@ -16,9 +16,9 @@ from swarmlet.api import pb
 from swarmlet.api.errors import PermissionDenied, Unauthenticated
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import role_name
-from swarmlet.transport.addresses import split_address
+from swarmlet.transport.addresses import split_address, tls_ports
 from swarmlet.transport.authorization import Peer, peer_from_certificate
-from swarmlet.transport.bootstrap import PEER_PROTOCOL, tls_ports
+from swarmlet.transport.bootstrap import PEER_PROTOCOL
 from swarmlet.transport.tls import caller_host, client_context, first_connected
 from swarmlet.util.sockets import create_transport
 

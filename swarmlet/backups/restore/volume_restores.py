@@ -53,7 +53,8 @@ from swarmlet.control.operations.volume_moves import (
 )
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
+from swarmlet.control.resources.volumes import claim_key, copies_of, key_of
+from swarmlet.control.validation.moving_volumes import check_not_moving
 from swarmlet.rules.data.backup_coverage import inner_volumes
 from swarmlet.rules.data.volumes import VolumeKey, import_name, is_moving, is_path, local_mounts
 from swarmlet.rules.nodes.constraints import node_matches

@@ -22,9 +22,9 @@ from swarmlet.api.ids import id_from, new_id
 from swarmlet.api.taskstate import UNDEPLOYED_PREFIX, is_occupying, is_terminal, is_to_run
 from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.references import find_named, find_node, find_slot
-from swarmlet.control.resources.networks import resolve_networks
 from swarmlet.control.resources.revisions import stored_login
 from swarmlet.control.resources.service_admission import check_references
+from swarmlet.control.resources.service_networks import resolve_networks
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec

@@ -9,7 +9,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError, request_all
-from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, find_host, key_of
+from swarmlet.control.resources.volumes import claim_key, copies_of, find_host, key_of
+from swarmlet.control.validation.moving_volumes import check_not_moving
 from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path
 from swarmlet.store.store import Store, Transaction

@@ -24,7 +24,8 @@ from swarmlet.control.operations.volume_companions import (
     slots_of_volumes,
     with_companions,
 )
-from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of
+from swarmlet.control.resources.volumes import copies_of, find_host, key_of
+from swarmlet.control.validation.moving_volumes import check_not_moving
 from swarmlet.placement.fit import NEW_DATA_FILTERS, model_task, why_never_fit, why_unfit
 from swarmlet.rules.data.volumes import (
     NAME_LENGTH_MAX,

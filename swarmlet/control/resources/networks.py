@@ -8,25 +8,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import networks, pb
-from swarmlet.api.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmlet.api.errors import PermissionDenied
 from swarmlet.api.ids import id_from
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.network_users import check_unused
 from swarmlet.control.references import find_named
 from swarmlet.control.validation.network_spec import (
-    POOL_OVERLAPS,
-    check_overlay_options,
     encryption_warnings,
     fill_network_defaults,
     make_canonical,
     validate_network_spec,
 )
+from swarmlet.control.validation.new_network import check_new_network
 from swarmlet.store.stack_names import reserve_names
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
-
-NETWORKS_PER_SERVICE_MAX = 64
 
 
 class Networks(ControlBase):
@@ -89,48 +86,6 @@ class Networks(ControlBase):
         return pb.ReserveNamesResponse(index=await self._commit(request.operation_id, reserve))
 
 
-def resolve_networks(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None = None) -> None:
-    """Replaces the network names in the spec by ids, in place.
-
-    Raises NotFound, InvalidArgument for the ingress network and for one that is named
-    twice, FailedPrecondition for published ports without an ingress network, unless `before` has such.
-    """
-    if len(spec.task_template.networks) > NETWORKS_PER_SERVICE_MAX:
-        raise InvalidArgument(f"a service can be on at most {NETWORKS_PER_SERVICE_MAX} networks")
-    network_ids: set[str] = set()
-    for attachment in spec.task_template.networks:
-        network = find_named(view.networks, attachment.target)
-        if network.spec.ingress:
-            raise InvalidArgument(
-                f'Service cannot be explicitly attached to the ingress network "{network.spec.name}"'
-            )
-        if network.id in network_ids:
-            raise InvalidArgument(f"service is already attached to network {network.spec.name}")
-        network_ids.add(network.id)
-        attachment.target = network.id
-    cluster = view.cluster()
-    if cluster is None or not cluster.ingress_removed or not networks.needs_ingress(spec.endpoint_spec):
-        return
-    if view.ingress_network() is None and not (before and networks.needs_ingress(before.endpoint_spec)):
-        raise FailedPrecondition(
-            "service needs ingress network, but no ingress network is present: make one with "
-            '"swarmlet network create --ingress --driver overlay ingress"'
-            + ("" if spec.endpoint_spec.routes else ", or publish with mode=host")
-        )
-
-
-def check_new_network(view: Tables, network: pb.Network) -> None:
-    """Raises AlreadyExists or InvalidArgument for a network that cannot be added to the others."""
-    if view.networks.by_name(network.spec.name) is not None:
-        raise AlreadyExists(f"network with name {network.spec.name} already exists")
-    current = view.ingress_network() if network.spec.ingress else None
-    if current is not None:
-        raise AlreadyExists(f"ingress network ({current.id}) is already present")
-    check_overlay_options(network.spec)
-    _check_plugins(view, network.spec)
-    _check_pools(view, network)
-
-
 def lan_warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
     """Yields warnings about duplicate LAN addresses on the service's networks.
 
@@ -152,31 +107,3 @@ def _address_warnings(network: pb.Network) -> Iterator[str]:
     same = f"tasks on different nodes may get the same address on network {spec.name}"
     if not any("." in config.subnet for config in spec.ipam_options.configs):
         yield f"{same}: create it with an IPv4 --subnet, or with --config-from"
-
-
-def _check_pools(view: Tables, network: pb.Network) -> None:
-    """Raises InvalidArgument for a subnet or a VXLAN id that another network has."""
-    vni = network.spec.driver_configuration.options.get(networks.VXLAN_IDS_OPTION, "")
-    requested = networks.subnets_of(network)
-    if not vni and not requested:
-        return
-    for other in view.networks:
-        taken = networks.subnets_of(other)
-        if any(networks.overlap(one, another) for one in requested for another in taken):
-            raise InvalidArgument(f"{POOL_OVERLAPS} (that of network {other.spec.name})")
-        options = (other.spec.driver_configuration.options, other.driver_state.options)
-        if vni and any(vni == held.get(networks.VXLAN_IDS_OPTION) for held in options):
-            raise InvalidArgument(f"vxlan id {vni} is in use by network {other.spec.name}")
-
-
-def _check_plugins(view: Tables, spec: pb.NetworkSpec) -> None:
-    """Raises unless some node has the network's driver."""
-    driver = networks.driver_of(spec)
-    if driver not in networks.BUILTIN_DRIVERS:
-        plugins = (plugin for node in view.nodes for plugin in node.description.engine.plugins)
-        installed = {plugin.name.removesuffix(":latest") for plugin in plugins if plugin.type == "Network"}
-        if driver.removesuffix(":latest") not in installed - {networks.ENGINE_DRIVER}:
-            raise InvalidArgument(
-                f'could not find plugin {driver}: plugin "{driver}" not found on any node; install it, '
-                "or use overlay, bridge, macvlan or ipvlan"
-            )

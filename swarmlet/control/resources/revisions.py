@@ -14,9 +14,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
-from swarmlet.control.base import ControlBase
 from swarmlet.control.changes.revision_changes import is_same_revision, scale_spec_like
-from swarmlet.control.references import find_named
 from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.placement.overlap import must_start_first
 from swarmlet.registry.reference import have_same_registry
@@ -31,18 +29,6 @@ from swarmlet.store.transaction import Transaction
 
 DEPLOYMENT_BYTES_MAX: Final = 16 << 10
 _ONE_OFF_RESTARTS: Final = (pb.RESTART_CONDITION_NONE, pb.RESTART_CONDITION_ON_FAILURE)
-
-
-class Revisions(ControlBase):
-    async def list_revisions(self, request: pb.ListRevisionsRequest) -> pb.ListRevisionsResponse:
-        view = self.store.view
-        service = find_named(view.services, request.reference)
-        revisions = revisions_of(view, service)
-        for revision in revisions:
-            revision.obstacle = _missing_reference(view, revision)
-            revision.spec.task_template.container_spec.ClearField("pull_auth")
-        base = revisions[0] if len(revisions) > REVISIONS_SHOWN else None
-        return pb.ListRevisionsResponse(revisions=revisions[-REVISIONS_SHOWN:], base=base)
 
 
 def revisions_of(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
@@ -146,7 +132,9 @@ def note_lost_deployments(tx: Transaction, removed: pb.Service) -> None:
     others = [other for other in tx.view.services.find("stack", stack) if other.id != removed.id]
     lost = {revision.deployment.id: revision.created_at for revision in revisions if revision.deployment.id}
     for other in others:
-        other_revisions = tx.view.history.revisions_of(other.id) if lost else []
+        if not lost:
+            break
+        other_revisions = tx.view.history.revisions_of(other.id)
         # A one-off service keeps no deployment, since its own removal would not be recorded.
         if other_revisions and not _is_one_off(tx.view, other, other_revisions):
             for revision in other_revisions:
@@ -183,7 +171,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
     if revision is None:
         revision_range = f"{first} to {last}" if first < last else f"only {last}"
         raise NotFound(f"service {name} has no revision {number}: its history has {revision_range}")
-    if obstacle := _missing_reference(view, revision):
+    if obstacle := missing_reference(view, revision):
         raise FailedPrecondition(
             f"service {name} cannot go back to revision {number}: {obstacle}. "
             f'"swarmlet service history --revision {number} {name}" shows its settings, '
@@ -282,7 +270,7 @@ def _is_one_off(view: Tables, service: pb.Service, revisions: list[pb.ServiceRev
     return pb.TASK_STATE_COMPLETE in ends or (pb.TASK_STATE_FAILED in ends and is_test)
 
 
-def _missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:
+def missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:
     """Describes the revision's secrets, configs and networks that no longer exist; empty if all do."""
     container = revision.spec.task_template.container_spec
     gone = [

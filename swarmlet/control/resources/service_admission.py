@@ -19,7 +19,6 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import is_rolling_back
 from swarmlet.control.changes.revision_changes import is_same_revision
-from swarmlet.control.resources.networks import resolve_networks
 from swarmlet.control.resources.revisions import (
     check_deployment,
     network_names,
@@ -29,10 +28,11 @@ from swarmlet.control.resources.revisions import (
     stored_login,
     with_present_safeguards,
 )
-from swarmlet.control.resources.volumes import check_volumes_stay
+from swarmlet.control.resources.service_networks import resolve_networks
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.import_guard import check_import_guard, inherit_import_guard
 from swarmlet.control.validation.managed_services import restarted_router
+from swarmlet.control.validation.moving_volumes import check_volumes_stay
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.service_settings import check_settings

@@ -11,6 +11,7 @@ from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_node
+from swarmlet.control.validation.moving_volumes import check_not_moving
 from swarmlet.rules.data.backup_coverage import saved_volumes
 from swarmlet.rules.data.inventories import lacks_volume
 from swarmlet.rules.data.storage import is_data_path
@@ -21,10 +22,8 @@ from swarmlet.rules.data.volumes import (
     describe_claimed,
     describe_mark,
     expected_node_id,
-    is_moving,
     is_path,
     volume_argument,
-    volume_names,
 )
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
@@ -253,20 +252,6 @@ def find_host(view: Tables, reference: str, *, own_id: str) -> pb.Node:
     """
     namesakes = without_former(view.nodes.find("hostname", reference))
     return namesakes[0] if len(namesakes) == 1 else find_node(view, reference, own_id=own_id)
-
-
-def check_not_moving(view: Tables, name: str) -> None:
-    """Raises FailedPrecondition while a volume of this name is being moved."""
-    if claim := next(filter(is_moving, view.volume_claims.find("name", name)), None):
-        cancel = f"swarmlet volume move --cancel {volume_argument(claim.spec)}"
-        raise FailedPrecondition(f'volume {name} is being moved: wait for that, or "{cancel}"')
-
-
-def check_volumes_stay(view: Tables, service: pb.Service, spec: pb.ServiceSpec) -> None:
-    """Raises FailedPrecondition if the spec would replace tasks whose volume is being moved."""
-    if view.volume_claims.count("moving", True) and spec.task_template != service.spec.task_template:
-        for name in {name for task in view.tasks.find("service", service.id) for name in volume_names(task)}:
-            check_not_moving(view, name)
 
 
 def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str) -> None:

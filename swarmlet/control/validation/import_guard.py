@@ -25,7 +25,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.data.storage import finds_data, mounts_by_target, storages
 from swarmlet.rules.nodes.constraints import parse_constraints
-from swarmlet.store.store import Transaction
+from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import ignores_claims
 
 IMPORT_GUARD_LABEL = "swarmlet.hold"

@@ -13,8 +13,7 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, VXLAN_PORT, vxlan_id, vxlan_port
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.store.tables import Tables
-from swarmlet.transport.addresses import split_address
-from swarmlet.transport.bootstrap import ALTERNATE_PORT, tls_ports
+from swarmlet.transport.addresses import ALTERNATE_PORT, split_address, tls_ports
 
 _Port = tuple[int, int]
 

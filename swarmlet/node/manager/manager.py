@@ -82,15 +82,9 @@ from swarmlet.registry.tags import check_tag
 from swarmlet.store.authors import NODE
 from swarmlet.store.store import Store
 from swarmlet.store.watch import ObjectChange, WatchOverflow
-from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address
+from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address, tls_ports
 from swarmlet.transport.authorization import Peer, RoleInterceptor, peer_of
-from swarmlet.transport.bootstrap import (
-    AGENT_PROTOCOL,
-    PEER_PROTOCOL,
-    RELAY_PROTOCOL,
-    BootstrapServer,
-    tls_ports,
-)
+from swarmlet.transport.bootstrap import AGENT_PROTOCOL, PEER_PROTOCOL, RELAY_PROTOCOL, BootstrapServer
 from swarmlet.transport.dialer import Dialer, admit, admit_agent
 from swarmlet.transport.grpc_credentials import SERVER_OPTIONS, channel, server_credentials
 from swarmlet.transport.tls import caller_host

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_job
 
 
 def dependencies_of(deployment: pb.Deployment) -> pb.Dependencies | None:
@@ -24,3 +26,9 @@ def awaited_service_of(task: pb.Task) -> str:
     A leader of an older release starts such a task without clearing `awaited_service`.
     """
     return task.awaited_service if task.desired_state == task.status.state == pb.TASK_STATE_READY else ""
+
+
+def runs_once(service: pb.Service) -> bool:
+    """Whether the service is an unscheduled job, or others wait for its completion."""
+    mode = service.spec.mode
+    return service.dependencies.must_complete or (is_job(mode) and not schedule_of(mode))

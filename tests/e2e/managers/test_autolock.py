@@ -13,7 +13,7 @@ import pytest
 from swarmlet.ca import unlockkey
 from swarmlet.lab import layout
 from swarmlet.node.state.keys import ManagerKeys
-from swarmlet.transport.bootstrap import PORT_OFFSET
+from swarmlet.transport.addresses import PORT_OFFSET
 from tests.e2e.labs import Commands, Daemons
 from tests.e2e.task_processes import sleepers
 

@@ -186,6 +186,27 @@ def test_help_loads_nothing_heavy(args: list[str]) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+DAEMON_LIBRARIES = {"asyncio", "cryptography", "grpc", "pysyncobj", "structlog"}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("module", "unused"),
+    [
+        ("stack.remove", {"yaml"}),
+        ("stack.deploy", set()),
+        ("compose.up", set()),
+        ("compose.lifecycle", set()),
+    ],
+)
+def test_stack_and_compose_commands_import_no_library_of_the_daemon(module, unused):
+    code = f"import sys, swarmlet.cli.commands.{module}; print(*sys.modules)"
+
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
+
+    assert {*modules} & (DAEMON_LIBRARIES | unused) == set()
+
+
 def shell_environment(socket: Path, completed: str) -> dict[str, str]:
     """In which the program completes that line, or runs where there is none."""
     words = completed.split(" ")

@@ -17,7 +17,8 @@ import uvloop
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import join_certificates, split_certificates
-from swarmlet.transport.bootstrap import PEER_PROTOCOL, PORT_OFFSET, BootstrapServer, join
+from swarmlet.transport.addresses import PORT_OFFSET
+from swarmlet.transport.bootstrap import PEER_PROTOCOL, BootstrapServer, join
 from swarmlet.transport.dialer import Dialer, admit
 from tests.unit.ca.bootstrapped import CLUSTER, SERVER, TOKEN, Issuer
 from tests.unit.ca.builders import CLUSTER_ID, MANAGER, Cluster

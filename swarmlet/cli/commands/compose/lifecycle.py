@@ -43,8 +43,9 @@ from swarmlet.rules.data.volumes import describe_volumes, local_mounts, written_
 from swarmlet.rules.services.scaling import how_to_stop
 from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
 from swarmlet.stack.edit import configs_in_use
-from swarmlet.stack.history import needed_services, plan_specs, read_histories
+from swarmlet.stack.history import needed_services, read_histories
 from swarmlet.stack.restarts import restarted_with, with_dependents
+from swarmlet.stack.stored_specs import plan_specs
 
 
 @attention.block()

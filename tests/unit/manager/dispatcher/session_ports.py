@@ -20,13 +20,8 @@ from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
-from swarmlet.transport.bootstrap import (
-    AGENT_PROTOCOL,
-    PEER_PROTOCOL,
-    PORT_OFFSET,
-    RELAY_PROTOCOL,
-    BootstrapServer,
-)
+from swarmlet.transport.addresses import PORT_OFFSET
+from swarmlet.transport.bootstrap import AGENT_PROTOCOL, PEER_PROTOCOL, RELAY_PROTOCOL, BootstrapServer
 from swarmlet.transport.dialer import Dialer, admit, admit_agent
 from tests.builders import a_node
 from tests.simulated import SimulatedRuntime
