@@ -12,7 +12,7 @@ from tests.command_modules import COMMAND_MODULES
 
 ONLY_ON_NODES = {
     "swarmlet.cli.commands.daemon": ("swarmlet.node", "swarmlet.cli.daemon_commands"),
-    "swarmlet.cli.commands.install": ("swarmlet.install",),
+    "swarmlet.cli.commands.install": ("swarmlet.install", "swarmlet.node.state"),
     "swarmlet.cli.commands.system.group": ("swarmlet.node.state", "swarmlet.node.backup.repair"),
     "swarmlet.cli.commands.system.sockets": ("swarmlet.node",),
     "swarmlet.cli.daemon_commands": ("swarmlet.node",),

@@ -136,9 +136,12 @@ async def test_an_agent_keeps_its_relay_connection_when_the_leader_changes(tmp_p
     store = make_store(NODE)
     admitted: list[str] = []
     former = leading(store, managers=())
-    dispatcher = await former.__aenter__()
 
-    async with serving(dispatcher) as first, leading(store, managers=()) as next_dispatcher:
+    # The former leader ends first, so it begins last: its patches must be undone in order.
+    async with (
+        leading(store, managers=()) as next_dispatcher,
+        serving(dispatcher := await former.__aenter__()) as first,
+    ):
         leadership = Leadership(first)
         async with (
             relaying(store, leadership, admitted=admitted) as address,
