@@ -3,6 +3,10 @@
 - name: Ask the daemon what it is
   ansible.builtin.include_tasks: info.yml
 
+- name: Check that there is one swarm, and no host in another
+  ansible.builtin.include_tasks: one_swarm.yml
+  when: swarmlet_seed != ''
+
 - name: Join
   when:
     - swarmlet_node.Swarm.LocalNodeState == 'inactive'
@@ -20,7 +24,7 @@
 
     - name: Join the swarm
       ansible.builtin.command:
-        argv: [swarmlet, swarm, join, --token, "-", "{{ hostvars[swarmlet_seed].swarmlet_address }}:2377"]
+        argv: [swarmlet, swarm, join, --token, "-", "{{ hostvars[swarmlet_seed].swarmlet_address }}"]
         stdin: "{{ swarmlet_token.stdout | default('') }}"
       register: swarmlet_joined
       # One at a time: the managers take in one after the other.

@@ -1,4 +1,5 @@
 ---
+# Removes this node. `swarmlet_remaining` are the hosts that stay.
 - name: Read the membership that the node has saved
   ansible.builtin.command: cat /var/lib/swarmlet/node.json
   register: swarmlet_saved
@@ -36,7 +37,7 @@
     swarmlet_staying: "{{ groups['managers'] | intersect(swarmlet_remaining) }}"
     # Nobody stays when the whole swarm goes, but Ansible wants a host also of a task that it skips.
     swarmlet_witness: >-
-      {{ (swarmlet_staying | intersect(swarmlet_answering) or swarmlet_staying) | first | default(inventory_hostname) }}
+      {{ (swarmlet_answering | select('in', swarmlet_staying) | list or swarmlet_staying) | first | default(inventory_hostname) }}
   block:
     - name: List the nodes that the others know
       ansible.builtin.command: swarmlet node ls --quiet
@@ -63,6 +64,30 @@
           ansible.builtin.command: "swarmlet node demote {{ swarmlet_node.Swarm.NodeID }}"
           delegate_to: "{{ swarmlet_witness }}"
           changed_when: true
+
+    # The managers that stay are in another swarm, as one from a trial, so they cannot take this one over.
+    - name: Protect a swarm that the others do not know
+      when:
+        - swarmlet_staying != []
+        - swarmlet_node.Swarm.ControlAvailable | default(false)
+        - swarmlet_node.Swarm.NodeID not in swarmlet_known.stdout_lines
+      block:
+        - name: List the nodes of its own swarm
+          ansible.builtin.command: swarmlet node ls --quiet
+          register: swarmlet_own_nodes
+          changed_when: false
+          check_mode: false
+          # A manager that the others have replaced has no leader.
+          failed_when: false
+
+        - name: Be sure that it is alone there
+          ansible.builtin.assert:
+            that: swarmlet_own_nodes.rc != 0 or swarmlet_own_nodes.stdout_lines | length == 1
+            quiet: true
+            fail_msg: >-
+              {{ inventory_hostname }} is not in the swarm of {{ swarmlet_witness }}, and the other nodes of its own swarm
+              would be left without a manager of the inventory. List another manager of that swarm first under
+              "managers". To give that swarm up, run "swarmlet swarm leave --force" on {{ inventory_hostname }}.
 
     - name: Leave the swarm
       ansible.builtin.command: swarmlet swarm leave --force

@@ -37,9 +37,6 @@ swarmlet_kept_peers: >-
 # Who is asked of this node while its own daemon may be away.
 swarmlet_witness: "{{ swarmlet_answering | reject('equalto', inventory_hostname) | first | default(inventory_hostname) }}"
 
-# The nodes that stay after `remove`. Without --limit, the whole swarm goes.
-swarmlet_remaining: "{{ swarmlet_nodes | difference(ansible_play_hosts_all) if ansible_limit is defined else [] }}"
-
 # What `remove` takes away, besides man pages. Most of it is left only by release 0.1, which has no `uninstall`.
 swarmlet_files:
   - "{{ swarmlet_directory }}"
