@@ -335,12 +335,17 @@ async def _deploy_stack(requested: ActionRequest) -> Warnings:
 async def _roll_back_stack(requested: ActionRequest) -> Warnings:
     # The daemon's own rights: the checks need the cluster's settings, which no token may read.
     cluster = stacks.cluster_of(requested.node.control())
-    plan, _ = await plan_rollback(cluster, text_in(requested.body, "id"), 1, force=False)
+    # Later changes are among the notes that the user confirms, which stands for --force.
+    plan, _ = await plan_rollback(cluster, text_in(requested.body, "id"), 1, force=requested.asks_first)
+    _headline, *notes = plan.warnings
     losses = [*map(describe_loss, await losses_of_plan(cluster, plan))]
     # Checked after planning, so that the plan cannot be that of a newer deployment.
     await _read_stack(requested)
-    if losses or plan.warnings[1:]:
+    if losses or notes:
         requested.confirm([*losses, *plan.warnings])
+    if any(change.starts_rollout for change in plan.services):
+        # The headline is a warning only if it says that there is nothing to do.
+        plan = replace(plan, warnings=notes)
     return await stacks.carry_out(plan, requested.control, losses, "rollback")
 
 

@@ -1,7 +1,7 @@
 """The WebSocket of an open tab: the feed, and other streams that its page requests.
 
-A page sends {"do": "logs" | "events" | "use", "id": N, ...} and gets messages with that id until it
-sends {"do": "stop", "id": N} or receives the last one, which has "end". Each stream waits for the
+A page sends {"do": "logs" | "search" | "events" | "use", "id": N, ...} and gets messages with that id
+until it sends {"do": "stop", "id": N} or receives the last one, which has "end". Each stream waits for the
 tab by itself and holds no more than a few thousand lines. A last message with "retry" says that the
 stream can be requested again once there is a leader.
 """
@@ -29,6 +29,7 @@ from swarmlet.control.serving.frontend import followed_logs
 from swarmlet.control.streams.event_mapping import without_labels
 from swarmlet.dashboard.auth import REFUSED, LookupFailed
 from swarmlet.dashboard.cookies import cookie_of
+from swarmlet.dashboard.log_search import LogSearch, shown_text
 from swarmlet.dashboard.request_context import PARTS, access_of, number_in, pass_of, text_in
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.monitoring.view_model import dumps
@@ -158,6 +159,7 @@ class _Tab:
             raise InvalidArgument("too many streams")
         begin: Mapping[str, Callable[[Row], Messages]] = {
             "logs": self._stream_logs,
+            "search": self._stream_search,
             "events": self._stream_events,
             "use": self._stream_usage,
             "plots": self._stream_plots,
@@ -198,6 +200,18 @@ class _Tab:
             async for batch in batches:
                 yield batch
 
+    async def _stream_search(self, requested: Row) -> Messages:
+        """Yields a log's lines that contain "text", with "searched" between the existing and the new ones."""
+        search = LogSearch(self._control, logs_request(requested), text_in(requested, "text"))
+        async with self._logs_at_once:
+            async with aclosing(_newest_lines(search.past())) as batches:
+                async for batch in batches:
+                    yield batch
+            yield {"searched": True}
+            async with aclosing(_newest_lines(search.future())) as batches:
+                async for batch in batches:
+                    yield batch
+
     async def _stream_events(self, requested: Row) -> Messages:
         request = pb.EventsRequest(recorded_max=number_in(requested, "most") if "most" in requested else 0)
         request.since.FromSeconds(number_in(requested, "since", most=2**40))
@@ -231,7 +245,8 @@ def logs_request(requested: Mapping[str, Any]) -> pb.ServiceLogsRequest:
     """Builds the log request for what a page asks for. Raises InvalidArgument."""
     fields = dict(requested)
     stack = text_in(fields, "stack")
-    options = pb.LogOptions(stdout=True, stderr=True, tail=number_in(fields, "tail", least=-1))
+    options = pb.LogOptions(stderr=True, tail=number_in(fields, "tail", least=-1))
+    options.stdout = not fields.get("errorsOnly")
     options.follow = bool(fields.get("follow"))
     if fields.get("since"):
         options.since.FromSeconds(number_in(fields, "since", most=2**40))
@@ -292,7 +307,7 @@ async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Mes
 
 def line_row(line: pb.LogLine) -> list[Any]:
     """Converts a log line to `[time, task id, is stderr, text]`, truncating long text."""
-    text = line.data[:LINE_LENGTH_MAX].decode(errors="replace")
+    text = shown_text(line.data[:LINE_LENGTH_MAX])
     if len(line.data) > LINE_LENGTH_MAX:
         text += f" … {len(line.data) - LINE_LENGTH_MAX} more bytes"
     return [seconds(line.timestamp), line.task_id, int(line.stream == pb.LOG_STREAM_STDERR), text]

@@ -174,8 +174,11 @@ async def plan_rollback(
                 notes.append(f"what the pre_start steps of service {name} did to data stays")
             in_effect = {r.number for r in lineage(histories[name].revisions) if r.number > number}
             later = [e.summary for e in entries if e.revision.number in in_effect and is_by_hand(e)]
-            if later and not force:
-                problems.append(f"{name} was changed since ({'; '.join(later)}): --force undoes that too")
+            changed = f"{name} was changed since ({'; '.join(later)})"
+            if later and force:
+                notes.append(f"{changed}, and the rollback undoes that too")
+            elif later:
+                problems.append(f"{changed}: --force undoes that too")
     if problems:
         raise FailedPrecondition("\n".join([*problems, "Nothing was changed"]))
     when = f"the deployment of {undone[0][1].created_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"

@@ -92,6 +92,8 @@ class Page:
         """Bytes as they came over the network, by address."""
         self._addresses: dict[str, str] = {}
         self.clicks = 0
+        self.questions: asyncio.Queue[str] = asyncio.Queue()
+        """The kinds of the browser's own dialogs that it has opened."""
 
     def hear(self, method: str, params: dict[str, Any]) -> None:
         match method:
@@ -109,6 +111,8 @@ class Page:
                 pass
             case "Log.entryAdded" if params["entry"]["level"] in ("error", "warning"):
                 self.errors.append(f"{params['entry']['text']} {params['entry'].get('url', '')}")
+            case "Page.javascriptDialogOpening":
+                self.questions.put_nowait(params["type"])
             case "Network.requestWillBeSent":
                 self._addresses[params["requestId"]] = params["request"]["url"]
             case "Network.loadingFinished":

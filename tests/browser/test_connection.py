@@ -28,7 +28,7 @@ from tests.browser.visits import following
 from tests.builders import a_cluster, a_config, a_node, a_service, a_task
 from tests.unit.control.fakes import ControlFixture, FakeConsensus, make_fixture, scaled, updated
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages
-from tests.unit.engineapi.logs import ScriptedLogs
+from tests.unit.engineapi.logs import ScriptedLogs, a_line
 
 OPERATOR = pb.AccessToken(name="ann", role=pb.ACCESS_ROLE_OPERATOR)
 SERVICE = a_service("web", replicas=0)
@@ -77,6 +77,17 @@ async def test_a_page_fails_over_to_another_manager_once_its_dialog_is_closed(br
             await page.sees("0 of 3")
             # Browsers complain of every manager that does not answer.
             assert all(lost in each for each in page.errors)
+            page.errors.clear()
+
+
+async def test_a_lost_page_does_not_link_to_managers_without_a_dashboard(browser: Browser) -> None:
+    async with AsyncExitStack() as first:
+        one = await first.enter_async_context(the_pages(fixture=a_fixture("one", "two")))
+        async with visiting(browser, one) as page:
+            await first.aclose()
+
+            await page.sees("You can run swarmlet dashboard on two.")
+            assert await page.run("[...document.querySelectorAll('.stale a')].map((a) => a.href)") == []
             page.errors.clear()
 
 
@@ -251,6 +262,23 @@ async def test_an_interrupted_log_resumes_without_missing_or_repeated_lines(brow
         # Chromium itself interrupts it too when other tests make networks.
         assert len(shown) >= 3 and shown == [f"entry {number}" for number in range(len(shown))]
         page.errors.clear()
+
+
+async def test_an_interrupted_search_says_so_and_begins_again(browser: Browser, monkeypatch) -> None:
+    monkeypatch.setattr(frontend, "LEADERLESS_TIMEOUT_SECONDS", -1)
+    old, new = (pb.ServiceLogsResponse(lines=[a_line(f"needle {at}", second=at)]) for at in (0, 60))
+    old.lines[0].task_id = "another"
+    fixture = a_fixture("one")
+    fixture.control.log_source = ScriptedLogs(new, failure=Unavailable("no leader"))
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
+        await page.go(f"{pages.origin}/logs?of=web&filter=needle")
+        await page.sees("The search is incomplete")
+
+        fixture.control.log_source = ScriptedLogs(new, old)
+
+        await page.sees("needle 0")
+        shown = await page.run("[...document.querySelectorAll('.lines span')].map((each) => each.innerText)")
+        assert shown == ["needle 0", "needle 60"]
 
 
 async def test_an_open_log_resumes_when_there_is_a_leader_again(browser: Browser, monkeypatch) -> None:

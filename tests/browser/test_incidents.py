@@ -5,27 +5,14 @@ The manager is in this process, and runs no controllers.
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from tests.browser.visits import following
-from tests.builders import a_cluster, a_node, a_service, a_task
+from tests.browser.visits import ONE, OPERATOR, TWO, following, showing
+from tests.builders import a_node, a_service, a_task
 from tests.unit.dashboard.pages import the_pages
 from tests.unit.monitoring.builders import ended, pending
-
-OPERATOR = {"name": "ann", "role": pb.ACCESS_ROLE_OPERATOR}
-ONE, TWO = a_node("one", id="one"), a_node("two", id="two")
-
-
-@asynccontextmanager
-async def showing(browser, path, *objects):
-    """Yields the dashboard of a swarm with the objects, and an operator's page at `path`."""
-    async with the_pages(a_cluster(), ONE, TWO, *objects) as pages:
-        secret = pages.authenticator.link(pb.AccessToken(**OPERATOR))
-        async with following(browser, f"{pages.origin}/login#{secret}") as page:
-            await page.go(pages.origin + path)
-            yield pages, page
 
 
 async def test_a_rollback_is_refused_if_another_user_has_rolled_back_meanwhile(browser):
@@ -119,3 +106,56 @@ async def test_the_page_of_a_locked_manager_says_how_to_unlock_it(browser):
         secret = pages.authenticator.link(pb.AccessToken(**OPERATOR))
         async with following(browser, f"{pages.origin}/login#{secret}") as page:
             assert "swarmlet swarm unlock" in await page.run("document.querySelector('#main').innerText")
+
+
+async def test_an_address_with_a_stray_percent_sign_names_no_service(browser):
+    async with showing(browser, "/services/100%") as (_, page):
+        await page.sees("There is no service with this name", seconds=10)
+
+
+async def test_a_long_image_name_fits_a_phone(browser):
+    web = a_service("web")
+    web.spec.task_template.container_spec.image = (
+        f"registry.example.invalid/{'department/' * 6}web:{'f' * 40}"
+    )
+    async with showing(browser, "/services/web", web, a_task(web, node_id="one")) as (_, page):
+        await page.show_as(width=390)
+        await page.sees("department")
+
+        assert await page.run("document.documentElement.scrollWidth") <= 390
+
+
+async def update(page, field, text):
+    """Submits the open dialog for updates with a new text in a field."""
+    await page.click(field, within="dialog")
+    await page.write(text)
+    await page.click("Update", within="dialog footer")
+
+
+async def test_the_update_dialog_skips_comments_and_can_remove_one_that_was_stored(browser):
+    web = a_service("web")
+    web.spec.task_template.container_spec.env.extend(["# kept=", "# stored=", "OFF=1"])
+    async with showing(browser, "/services/web", web) as (pages, page):
+        await page.click("Update", within="header.page")
+
+        await update(page, "Environment", "# kept=\n # comment\n#OFF=1\nCOLOUR=#fff")
+
+        await page.sees("Done: ")
+        stored = pages.fixture.store.view.services.get(web.id)
+        assert stored.spec.task_template.container_spec.env == ["# kept=", "COLOUR=#fff"]
+
+
+@pytest.mark.parametrize(
+    ("field", "text", "refusal"),
+    [("Environment", "export FOO=bar", '"export FOO" is no name'), ("Image", "  ", "Enter an image")],
+)
+async def test_the_update_dialog_refuses_what_is_no_variable_or_image(browser, field, text, refusal):
+    web = a_service("web")
+    async with showing(browser, "/services/web", web) as (pages, page):
+        await page.click("Update", within="header.page")
+
+        await update(page, field, text)
+
+        outcome = "document.querySelector('dialog .refused, .said span')?.innerText"
+        assert refusal in await page.until(outcome)
+        assert pages.fixture.store.view.services.get(web.id).spec == web.spec

@@ -102,8 +102,8 @@ async def test_every_action_works_from_the_page_and_shows_its_command_line(
         await change(page, "Update", update, image="web:2", environment="COLOUR=deep red")
         await page.sees("serving deep red")
         await page.click("Search and download")
-        await page.click("Filter lines")
-        await page.write("deep r.d")
+        await page.click("Search all lines")
+        await page.write("Deep red")
         await page.until("document.querySelectorAll('.lines > div').length === 6")
         log = await page.run(
             "fetch(document.querySelector('a[download]').href).then((found) => found.text())"

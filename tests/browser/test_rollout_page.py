@@ -80,6 +80,28 @@ async def test_an_update_says_that_it_waits_for_its_budget(browser: Browser, lab
     lab.swarmlet("service", "rm", "members")
 
 
+async def test_a_drain_stays_the_reason_of_a_move_when_the_node_is_active_again(
+    browser: Browser, lab: Commands
+) -> None:
+    lab.create("mover")
+    (node,) = (task["Node"] for task in lab.tasks("mover"))
+    why = "document.querySelector('table[aria-label=Moves] td.why')?.innerText"
+
+    async with visiting(browser, lab) as page:
+        await page.click("Nodes", within="nav")
+        await page.click(node, within="table")
+        lab.swarmlet("service", "rm", *({row["Name"] for row in lab.rows("service", "ls")} - {"mover"}))
+        lab.swarmlet("node", "update", "--availability", "drain", node)
+        await page.until("document.querySelector('.about').innerText.includes('drained')")
+        reason = await page.until(why)
+
+        lab.swarmlet("node", "update", "--availability", "active", node)
+
+        await page.until("!document.querySelector('.about').innerText.includes('drained')")
+        assert await page.run(why) == reason and "drained" in reason
+    lab.swarmlet("service", "rm", "mover")
+
+
 async def test_after_a_failover_the_pages_say_which_task_moved_from_where_and_why(
     browser: Browser, lab: Commands
 ) -> None:
@@ -99,11 +121,12 @@ async def test_after_a_failover_the_pages_say_which_task_moved_from_where_and_wh
         await page.click("Node worker1 is down")
         await page.until(f"{moves}?.includes('{name}')")
         await page.click(name, within="table[aria-label=Moves]")
-        await page.until(
-            f"{moves}?.includes('{name}\\tworker1\\t{moved['Node']}\\tnode down: heartbeat failure')"
-        )
+        is_listed = f"{moves}?.includes('{name}\\tworker1\\t{moved['Node']}\\tits node was lost')"
+        await page.until(is_listed)
         await assert_accessible(page)
 
         lab.lab("start", "worker1")
 
-        await page.until(f"{moves}?.match(/{name}\\tworker1\\t{moved['Node']}\\t(node|task:) /)")
+        lab.until(lambda: "node down" not in lab.errors("web"), "the lost task's own error")
+        await page.until("document.querySelector('.brand .badge') === null")
+        assert await page.run(is_listed)

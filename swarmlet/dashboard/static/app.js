@@ -8,7 +8,6 @@ import { goOn, other } from "./elsewhere.js";
 import { forgetKey } from "./key.js";
 import { Overview } from "./overview.js";
 import { Service, ServiceList } from "./services.js";
-import { Logs } from "./logs.js";
 import { EventList } from "./events.js";
 
 const [Node, NodeList] = ["Node", "NodeList"].map(lazy("./nodes.js"));
@@ -21,7 +20,7 @@ const PAGES = {
   routes: ["Routes", lazy("./routes.js")("RouteList"), "r"],
   nodes: ["Nodes", NodeList, "n", Node],
   map: ["Map", lazy("./map.js")("Map_"), "m"],
-  logs: ["Logs", Logs, "l"],
+  logs: ["Logs", lazy("./search.js")("Logs"), "l"],
   networks: ["Networks", NetworkList, "w", Network],
   volumes: ["Volumes", volumes("VolumeList"), "v"],
   files: ["Secrets, configs", FileList, "c"],
@@ -129,8 +128,8 @@ function Others() {
   const found = other.value;
   if (found) return html` <button class="plain" onClick=${() => goOn(found)}>Continue with ${found.name}</button>`;
   const names = [...all("node").values()].filter((row) => row.role === "manager" && row.id !== standing.value?.self).map((row) => row.name);
-  const known = new Map(me.value.others.map((each) => [each.name, each.url]));
-  // Perhaps the browser only does not trust its certificate yet: then a click asks.
+  // None has answered. With HTTPS, perhaps the browser only does not trust a certificate yet: then a click asks.
+  const known = new Map(me.value.others.filter((each) => each.url.startsWith("https:")).map((each) => [each.name, each.url]));
   const link = (name) => (known.has(name) ? html`<a href=${known.get(name) + location.pathname + location.search}>${name}</a>` : name);
   return names.length > 0 && html` You can run <code>swarmlet dashboard</code> on ${names.map((name, at) => html`${at ? " or " : ""}${link(name)}`)}.`;
 }
@@ -162,8 +161,17 @@ async function enter(secret, to = "/") {
   await logIn();
 }
 
+/** A part of an address. One that somebody has typed may have a % that stands for itself. */
+function decoded(part) {
+  try {
+    return decodeURIComponent(part);
+  } catch {
+    return part;
+  }
+}
+
 function App() {
-  const [noun, name, part] = place.value.pathname.slice(1).split("/").map(decodeURIComponent);
+  const [noun, name, part] = place.value.pathname.slice(1).split("/").map(decoded);
   if (me.value === undefined) return "";
   if (me.value === null) return html`<${LogIn} />`;
   const page = PAGES[noun === "login" ? "" : noun];

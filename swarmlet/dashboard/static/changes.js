@@ -17,7 +17,8 @@ export const commandLine = (...words) => ["swarmlet", ...words.flat()].map(quote
 
 /**
  * Asks before something is changed. `fields` are [key, label, type, value, note]; from their values
- * `body` makes what is asked of the manager, and `command` the words of the command line.
+ * `body` makes what is asked of the manager, and `command` the words of the command line, for which it is
+ * also told whether the user has to accept losses.
  * The manager refuses if one of the rows in `seen` is outdated.
  */
 const change = (asked) => (open.value = asked);
@@ -38,7 +39,7 @@ const variables = (text) =>
 
 function envChange(before, after) {
   const [old, now] = [variables(before), variables(after)];
-  const set = [...now].filter(([name, text]) => old.get(name) !== text);
+  const set = [...now].filter(([name, text]) => old.get(name) !== text && !name.startsWith("#"));
   return { set, remove: [...old.keys()].filter((name) => !now.has(name)) };
 }
 
@@ -72,10 +73,13 @@ export async function update(service) {
     seen: [service],
     fields: [
       ["image", "Image", "text", image(service.image)],
-      ["env", "Environment", "area", env, `One NAME=VALUE per line.${kept || ""}`],
+      ["env", "Environment", "area", env, `One NAME=VALUE per line. Lines that begin with # are ignored.${kept || ""}`],
     ],
     body: (values) => {
       const { set, remove } = envChange(env, values.env);
+      const invalid = set.find(([name]) => !/^\S+$/.test(name));
+      if (invalid) throw new Error(`"${invalid[0]}" is no name of a variable. Write NAME=VALUE, without "export" or spaces in the name.`);
+      if (!values.image.trim()) throw new Error("Enter an image.");
       return {
         do: "service update",
         id: service.id,
@@ -108,7 +112,7 @@ const simple = (verb, noun, row, title, text, more = {}) =>
     danger: more.danger,
     difference: more.difference,
     body: () => ({ do: `${noun} ${verb}`, id: row.id, ...more.body }),
-    command: () => [noun, verb, ...(more.flags ?? []), row.name],
+    command: (_, hasLosses) => [noun, verb, ...((hasLosses && more.flagsAnyway) || more.flags || []), row.name],
     then: more.then,
   });
 
@@ -223,7 +227,10 @@ export const removeNode = (node) => {
 // ---- the rest
 
 export const rollBackStack = (stack) =>
-  simple("rollback", "stack", stack, `Roll back ${stack.name}`, "Its last deployment is undone in every service that it changed. Replicas and data stay.", { verb: "Roll back" });
+  simple("rollback", "stack", stack, `Roll back ${stack.name}`, "Its last deployment is undone in every service that it changed. Replicas and data stay.", {
+    verb: "Roll back",
+    flagsAnyway: ["--force"],
+  });
 
 const REMOVES_STACK = "Its services, networks, secrets and configs are removed. Its named volumes stay. This cannot be undone.";
 
@@ -272,7 +279,7 @@ function Dialog({ asked }) {
   // A change continues after its dialog is closed, and another dialog may be open when it ends.
   const isOpen = () => open.value === asked;
   const close = () => isOpen() && (open.value = null);
-  const line = commandLine(...asked.command(values));
+  const line = commandLine(...asked.command(values, losses.length > 0));
 
   async function submit(event) {
     event.preventDefault();

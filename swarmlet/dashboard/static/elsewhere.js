@@ -1,7 +1,7 @@
 // Going on with another manager when the one that served the page is lost.
 
 import { effect, signal } from "./vendor/preact.js";
-import { line, me, pass } from "./state.js";
+import { drafts, line, me, pass } from "./state.js";
 
 const TIMEOUT_MS = 4000; // A daemon that is only started again is back by then.
 const AGAIN_MS = 2000;
@@ -21,7 +21,7 @@ export const goOn = ({ url }) =>
   location.replace(`${url}/login#${pass.value}&${encodeURIComponent(location.pathname + location.search)}`);
 
 /** A page with unsaved input is left only when the user says so. */
-const isWriting = () => Boolean(document.querySelector("dialog[open], textarea"));
+const isWriting = () => drafts.size > 0 || Boolean(document.querySelector("dialog[open], textarea"));
 
 async function search() {
   const known = me.value?.others ?? [];

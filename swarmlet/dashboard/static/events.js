@@ -75,11 +75,18 @@ function grouped(events, most) {
   return found;
 }
 
+const nounOf = ({ type }) => (type === "container" ? "service" : type.replaceAll("_", " "));
+
+/** The swarm's routine work needs no name. */
+const authorOf = ({ author }) => (ROUTINE.has(author) ? "" : author);
+
+/** The words of its row, and its facts, which also have ids. */
+const wordsOf = (event) => [nounOf(event), ...said(event).slice(0, 2), authorOf(event) && `by ${event.author}`, ...Object.values(event.facts)];
+
 function Event({ of: { event: of, name, text, is, times } }) {
-  const noun = of.type === "container" ? "service" : of.type.replaceAll("_", " ");
+  const noun = nounOf(of);
   const at = noun === "secret" || noun === "config" ? "/files" : noun === "volume" ? `/volumes?filter=${encodeURIComponent(name)}` : NOUNS[noun] && href(NOUNS[noun], noun === "node" ? of.id : name);
-  // The swarm's routine work needs no name.
-  const by = !ROUTINE.has(of.author) && of.author;
+  const by = authorOf(of);
   return html`<li><time>${clock(of.at)}</time><${State} is=${is}><span class="sr">${is === "bad" ? "Failure: " : ""}</span><//>
     <span><span class="quiet">${noun}</span> ${at ? html`<a href=${at}>${name}</a>` : name}: ${text}${times > 1 && html` <span class="quiet">${times} times</span>`}${by && html` <span class="quiet">by ${by}</span>`}</span></li>`;
 }
@@ -102,7 +109,7 @@ export function Events({ most = 300, filter = "", everything = false }) {
       },
     );
   }, []);
-  const wanted = (events ?? []).filter((each) => (everything || isNews(each)) && matches(filter, each.type, ...Object.values(each.facts)));
+  const wanted = (events ?? []).filter((each) => (everything || isNews(each)) && (!filter || matches(filter, ...wordsOf(each))));
   const found = grouped(wanted, most);
   if (!found.length) return html`<p class="empty">${events && filter ? "No event matches." : "Nothing has changed yet."}</p>`;
   let day = "";

@@ -6,12 +6,19 @@ import { Ago, byName, href, isThere, LEVEL, pageOf, SHOWN_MAX, State, Table } fr
 
 const MOVE_SECONDS = 24 * 3600;
 
+/** By the cause that the new task records. The old task's error and its node's state change later. */
+const CAUSES = {
+  drain: "its node was drained or shut down",
+  constraint: "its node no longer met its constraints",
+  rebalance: "rebalanced",
+  "node-loss": "its node was lost",
+  "volume-move": "its volume was moved or restored",
+  "volume-claim": "its volume was pinned to another node",
+};
+
 /** Why a task has left its node, as far as that is recorded; empty if it was replaced by an update. */
 function whyMoved(before, task) {
-  if (task.movesFrom) return "rebalanced";
-  if (before.error) return before.error;
-  if (before.version !== task.version) return "";
-  return all("node").get(before.node)?.availability === "drain" ? "its node is drained" : "stopped there, without an error";
+  return CAUSES[task.cause] ?? before.error ?? (before.version === task.version ? "stopped there, without an error" : "");
 }
 
 /** The slots of a service whose task runs, or is about to, on another node than the one before it. */
@@ -22,7 +29,9 @@ function movesOf(serviceId) {
   return [...slots.values()].flatMap((tasks) => {
     tasks.sort((a, b) => b.created - a.created);
     const at = tasks.findIndex((each) => isThere(each) && !each.lostAt);
-    const [task, before] = [tasks[at], tasks[at + 1]];
+    const task = tasks[at];
+    // Failed attempts may lie between a task and the one that it replaces.
+    const before = tasks.find((each) => each.id === task?.replaces) ?? tasks[at + 1];
     if (!task || !before || before.node === task.node || Date.now() / 1000 - task.created > MOVE_SECONDS) return [];
     const why = whyMoved(before, task);
     return why ? [{ id: task.id, name: `${task.name}.${task.slot}`, task, before, why }] : [];

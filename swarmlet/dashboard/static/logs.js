@@ -3,9 +3,8 @@
 // Lines are put into the page by hand: thousands may come in a second.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
-import { key } from "./key.js";
 import { all, stream } from "./state.js";
-import { clock, go, href, Page, useQuery } from "./parts.js";
+import { clock } from "./parts.js";
 
 const LINES_KEPT = 20_000;
 const LETTERS_KEPT = 8_000_000;
@@ -21,13 +20,10 @@ export function taskName(task) {
   return `${task.name}.${task.oneOff ?? task.slot ?? node}`;
 }
 
-function labelOf(id) {
+export function labelOf(id) {
   const task = all("task").get(id);
   return task ? taskName(task) : id.slice(0, 12);
 }
-
-/** Without colours and cursor movements, which are for terminals. */
-const plain = (text) => text.replace(/\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07]*\x07|.)/g, "");
 
 function lineOf([at, task, isError, text], several) {
   const item = document.createElement("div");
@@ -43,20 +39,9 @@ function lineOf([at, task, isError, text], several) {
     item.append(name);
   }
   const said = document.createElement("span");
-  said.textContent = plain(text);
+  said.textContent = text;
   item.append(said);
   return item;
-}
-
-function predicate(filter) {
-  if (!filter) return () => true;
-  try {
-    const wanted = new RegExp(filter, "i");
-    return ([, task, , text]) => wanted.test(text) || wanted.test(labelOf(task));
-  } catch {
-    const wanted = filter.toLowerCase();
-    return ([, , , text]) => text.toLowerCase().includes(wanted);
-  }
 }
 
 /** The newest of them, as many as a page can hold. */
@@ -75,7 +60,6 @@ class Scroll {
   kept = [];
   drawn = [];
   isFollowing = true;
-  isWanted = () => true;
 
   constructor(several) {
     this.several = several;
@@ -88,15 +72,14 @@ class Scroll {
   /** As many as are drawn at once, from there in that direction. */
   wanted(at, step) {
     const found = [];
-    for (let letters = 0; this.kept[at] && found.length < LINES_DRAWN && letters < LETTERS_DRAWN; at += step)
-      if (this.isWanted(this.kept[at])) {
-        found.push(this.kept[at]);
-        letters += this.kept[at][3].length;
-      }
+    for (let letters = 0; this.kept[at] && found.length < LINES_DRAWN && letters < LETTERS_DRAWN; at += step) {
+      found.push(this.kept[at]);
+      letters += this.kept[at][3].length;
+    }
     return step < 0 ? found.reverse() : found;
   }
 
-  /** After lines have come, or when others are wanted. */
+  /** After lines have come, or to follow them again. */
   draw({ anew = false } = {}) {
     if (anew) this.isFollowing = true;
     if (!this.isFollowing) return;
@@ -130,22 +113,30 @@ class Scroll {
   }
 }
 
-/** `of` is a service or task, `stack` a stack. */
-export function Lines({ of, stack, filter = "", errorsOnly = false, tail = 500, several = true, small }) {
+/** `of` is a service or task, `stack` a stack. With `text` or `errorsOnly`, the manager searches the whole log. */
+export function Lines({ of, stack, text = "", errorsOnly = false, tail = 500, several = true, small }) {
+  const isSearch = Boolean(text) || errorsOnly;
   const list = useRef();
   const scroll = useRef();
   const [notes, setNotes] = useState([]);
   const [missing, setMissing] = useState(0);
   const [state, setState] = useState("loading");
+  const [hasLines, setHasLines] = useState(false);
   const [isFollowing, setFollowing] = useState(true);
 
   useEffect(() => {
-    const shown = (scroll.current = new Scroll(several));
-    shown.box = list.current;
-    shown.box.replaceChildren();
-    setNotes([]);
-    setMissing(0);
-    setState("loading");
+    let shown;
+    const clear = () => {
+      shown = scroll.current = new Scroll(several);
+      shown.box = list.current;
+      shown.box.replaceChildren();
+      setMissing(0);
+      setState("loading");
+      setHasLines(false);
+      setFollowing(true);
+    };
+    clear();
+    let isSearching = false;
     let last = 0;
     let known = new Set();
     let timer = 0;
@@ -153,6 +144,12 @@ export function Lines({ of, stack, filter = "", errorsOnly = false, tail = 500, 
       // After an interruption what was said meanwhile, and not everything again.
       () => {
         setNotes([]);
+        if (isSearch) {
+          // An interrupted search may have missed lines of any age.
+          clear();
+          isSearching = true;
+          return { do: "search", of, stack, text, errorsOnly, tail: -1 };
+        }
         const since = Math.floor(last);
         known = new Set(shown.kept.filter(([at]) => at >= since).map(String));
         return { do: "logs", of, stack, follow: true, ...(last ? { tail: -1, since } : { tail }) };
@@ -162,12 +159,15 @@ export function Lines({ of, stack, filter = "", errorsOnly = false, tail = 500, 
         if (lines.length) {
           last = Math.max(last, lines.at(-1)[0]);
           shown.take(lines.sort((a, b) => a[0] - b[0]));
+          setHasLines(true);
           timer ||= setTimeout(() => {
             timer = 0;
             shown.draw();
           }, DRAW_MS);
         }
-        setState(message.end && !message.retry ? "ended" : "live");
+        if (message.searched) isSearching = false;
+        if (isSearching) setState(message.end ? "failed" : "loading");
+        else setState(message.end && !message.retry ? "ended" : "live");
         if (message.missing) setMissing((before) => before + message.missing);
         const told = [...(message.warnings ?? [])];
         if (message.error) told.push(message.retry ? `The log continues as soon as it can. ${message.error}` : message.error);
@@ -178,14 +178,7 @@ export function Lines({ of, stack, filter = "", errorsOnly = false, tail = 500, 
       stop();
       clearTimeout(timer);
     };
-  }, [of, stack, tail]);
-
-  useEffect(() => {
-    const test = predicate(filter);
-    scroll.current.isWanted = (line) => (!errorsOnly || line[2]) && test(line);
-    scroll.current.draw({ anew: true });
-    setFollowing(true);
-  }, [of, stack, tail, filter, errorsOnly]);
+  }, [of, stack, tail, text, errorsOnly]);
 
   const scrolled = () => {
     scroll.current.scrolled();
@@ -195,11 +188,17 @@ export function Lines({ of, stack, filter = "", errorsOnly = false, tail = 500, 
     scroll.current.draw({ anew: true });
     setFollowing(true);
   };
+  const status = {
+    loading: isSearch ? "Searching the whole log…" : "No lines yet.",
+    live: isSearch && !hasLines && "No line matches.",
+    ended: isSearch && !hasLines ? "No line matches, and the log has ended." : "The log has ended.",
+    failed: "The search is incomplete.",
+  }[state];
   return html`<div class="log ${small ? "small" : ""}">
     ${notes.map((note) => html`<p class="note">${note}</p>`)}
-    ${missing > 0 && html`<p class="note">${missing.toLocaleString()} lines were left out, because they arrive too fast to read. The download has them.</p>`}
+    ${missing > 0 && html`<p class="note">${missing.toLocaleString()} lines were left out, because ${isSearch ? "too many match" : "they arrive too fast to read"}. The download has them.</p>`}
     <div ref=${list} class="lines" role="log" aria-live="off" aria-label="Log lines" tabindex="0" onScroll=${scrolled}></div>
-    ${state !== "live" && html`<p class="empty">${state === "loading" ? "No lines yet." : "The log has ended."}</p>`}
+    ${status && html`<p class="empty" role="status">${status}</p>`}
     ${!isFollowing && html`<button class="end" onClick=${follow}>Follow</button>`}
   </div>`;
 }
@@ -229,39 +228,5 @@ export function LastWords({ task, most = 3 }) {
   useEffect(() => {
     if (answered === asked) setAsked(task);
   }, [answered, task]);
-  return lines.length > 0 && html`<pre class="words" aria-label="Its last lines">${lines.map(([, , , text]) => plain(text)).join("\n")}</pre>`;
-}
-
-/** /logs?of=web, ?stack=shop, or ?task=ID */
-export function Logs() {
-  const [of] = useQuery("of");
-  const [stack] = useQuery("stack");
-  const [task] = useQuery("task");
-  const [filter, setFilter] = useQuery("filter");
-  const [errors, setErrors] = useQuery("errors");
-  const services = [...all("service").values()].map((row) => row.name).sort();
-  const stacks = [...new Set([...all("service").values()].map((row) => row.stack))].filter(Boolean).sort();
-  const chosen = stack ? `stack ${stack}` : of || (task && labelOf(task));
-  const query = new URLSearchParams(stack ? { stack } : { of: task || of });
-  const choose = ({ target }) => {
-    const [kind, name] = target.value.split(":");
-    go(name ? `/logs?${new URLSearchParams({ [kind]: name })}` : "/logs");
-  };
-  return html`<${Page} title=${chosen ? `Logs of ${chosen}` : "Logs"}
-      about=${of && all("service").size > 0 && html`<a href=${href("services", of)}>Open the service</a>`} />
-    <div class="tools">
-      <select aria-label="Whose logs" value=${stack ? `stack:${stack}` : of ? `of:${of}` : ""} onChange=${choose}>
-        <option value="">${task ? labelOf(task) : "Choose a service…"}</option>
-        ${stacks.length > 0 && html`<optgroup label="Stacks">${stacks.map((name) => html`<option value="stack:${name}">${name}</option>`)}</optgroup>`}
-        <optgroup label="Services">${services.map((name) => html`<option value="of:${name}">${name}</option>`)}</optgroup>
-      </select>
-      <input type="search" data-filter placeholder="Filter lines" aria-label="Filter lines"
-        value=${filter} onInput=${(event) => setFilter(event.target.value)} />
-      <label class="check"><input type="checkbox" checked=${errors === "1"}
-        onChange=${(event) => setErrors(event.target.checked ? "1" : "")} /> Only stderr</label>
-      ${chosen && html`<a class="button" href="/api/logs?${query}&key=${key()}" download>Download</a>`}
-    </div>
-    ${chosen
-      ? html`<${Lines} key=${query.toString()} of=${task || of} stack=${stack} filter=${filter} errorsOnly=${errors === "1"} several=${!task} />`
-      : html`<p class="empty">Choose a service or a stack to see the logs of all its tasks in one stream, ended tasks included.</p>`}`;
+  return lines.length > 0 && html`<pre class="words" aria-label="Its last lines">${lines.map(([, , , text]) => text).join("\n")}</pre>`;
 }

@@ -1,7 +1,7 @@
 // Stacks, and what services use: networks, secrets and configs.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
-import { all, ask, me, named, nameOf, problemOf } from "./state.js";
+import { all, ask, drafts, me, named, nameOf, problemOf } from "./state.js";
 import { Ago, byName, configFacts, count, Facts, Filter, go, href, matches, Missing, Page, Services, State, Table, useQuery, usersOf, volumes } from "./parts.js";
 import { Command, commandLine, Do, mayChange, remove, rollBackStack, tell } from "./changes.js";
 import { ServiceTable } from "./services.js";
@@ -47,7 +47,7 @@ export function Stack({ name, part }) {
   const names = (rows) => rows.map((row) => row.name).join(", ");
   return html`<${Page} title=${name} about=${count(services.length, "service")}
       actions=${html`<a class="button" href="/logs?stack=${encodeURIComponent(name)}">Logs</a>
-        ${mayChange() && html`<a class="button" href="${href("stacks", name)}/edit">Edit</a>`}
+        ${mayChange() && html`<a class="button" href="${href("stacks", name)}/edit">${drafts.has(name) ? "Edit (unsaved)" : "Edit"}</a>`}
         <${Do} act=${() => rollBackStack(stack)}>Roll back<//>
         <${Do} kind="removes" act=${() => remove("stack", stack, () => go("/stacks"))}>Remove<//>`} />
     <${ServiceTable} rows=${services} />
@@ -68,19 +68,45 @@ function Planned({ action, title, settings, tasks, unplaced }) {
     ${unplaced.map((text) => html`<p><${State} is="warn"><span>${text}</span><//></p>`)}</li>`;
 }
 
+addEventListener("beforeunload", (event) => drafts.size && event.preventDefault());
+
+/** A field for a file, with the numbers of its lines. It selects the line that `error` names. */
+function FileField({ error, ...field }) {
+  const [area, numbers] = [useRef(), useRef()];
+  const lines = field.value.split("\n");
+  useEffect(() => {
+    const number = Number(error.match(/compose\.yml:(\d+)/)?.[1]);
+    if (!(number <= lines.length)) return;
+    const start = lines.slice(0, number - 1).reduce((sum, line) => sum + line.length + 1, 0);
+    const box = area.current;
+    box.focus({ preventScroll: true });
+    box.setSelectionRange(start, start + lines[number - 1].length);
+    box.scrollTo(0, number * parseFloat(getComputedStyle(box).lineHeight) - box.clientHeight / 2);
+  }, [error]);
+  return html`<div class="editor"><div ref=${numbers} class="numbers" aria-hidden="true">${lines.map((_, at) => at + 1).join("\n")}</div>
+    <textarea ref=${area} aria-label="Compose file" spellcheck=${false} wrap="off" ...${field}
+      onScroll=${({ target }) => (numbers.current.scrollTop = target.scrollTop)}></textarea></div>`;
+}
+
 /** The stack as a Compose file; what is changed in it is shown before it is done. */
 function Editor({ name }) {
-  const [base, setBase] = useState(null);
-  const [file, setFile] = useState("");
+  const [base, setBase] = useState(drafts.get(name)?.base ?? null);
+  const [file, setFile] = useState(drafts.get(name)?.file ?? "");
   const [plan, setPlan] = useState(null);
   const [error, setError] = useState("");
   const [busy, setBusy] = useState(false);
   useEffect(() => {
+    if (drafts.has(name)) return;
     ask(`/api/stack/${encodeURIComponent(name)}`).then(
       (found) => (setBase(found.file), setFile(found.file)),
       (refused) => setError(refused.message),
     );
   }, [name]);
+  const write = ({ target }) => {
+    setFile(target.value);
+    if (target.value === base) drafts.delete(name);
+    else drafts.set(name, { base, file: target.value });
+  };
   // A deployment continues after the editor is left.
   const isOpen = useRef(true);
   useEffect(() => () => (isOpen.current = false), []);
@@ -94,6 +120,7 @@ function Editor({ name }) {
   const deploy = () =>
     attempt(
       ask("/api/act", { do: "stack deploy", id: name, base, file, seen: plan.seen }).then(({ warnings }) => {
+        if (drafts.get(name)?.file === file) drafts.delete(name);
         tell([`${name} was changed`, ...warnings].join("\n"), warnings.length > 0);
         if (isOpen.current) go(href("stacks", name));
       }),
@@ -111,9 +138,8 @@ function Editor({ name }) {
           <div class="actions"><button onClick=${() => setPlan(null)}>Back to the file</button>
             <a class="button" href=${save} download="${name}.yml">Save ${name}.yml</a>
             <button class="primary" onClick=${deploy} disabled=${busy || !plan.changes.length}>${busy ? "Deploying…" : "Deploy"}</button></div></section>`
-      : html`<textarea class="file" aria-label="Compose file" spellcheck=${false} value=${file} disabled=${base === null} readOnly=${busy}
-            onInput=${(event) => setFile(event.target.value)}></textarea>
-          <div class="actions"><a class="button" href=${href("stacks", name)}>Cancel</a>
+      : html`<${FileField} error=${error} value=${file} disabled=${base === null} readOnly=${busy} onInput=${write} />
+          <div class="actions"><a class="button" href=${href("stacks", name)} onClick=${() => drafts.delete(name)}>Cancel</a>
             <button class="primary" onClick=${review} disabled=${busy || file === base}>Show the difference</button></div>`}`;
 }
 

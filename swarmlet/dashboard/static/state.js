@@ -37,6 +37,8 @@ export function problemOf(id) {
 export const me = signal(undefined);
 /** Lets this page in at other managers; see elsewhere.js. */
 export const pass = signal("");
+/** Unsaved edits by stack: {base, file}. Only in memory, since they may hold passwords. */
+export const drafts = new Map();
 /** Whether the state is current; if not, `since` is when it last was. */
 export const line = signal({ up: false, since: Date.now(), first: true });
 
