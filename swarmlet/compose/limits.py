@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.util.textfile import FILE_BYTES_MAX as FILE_BYTES_MAX
 
-FILE_BYTES_MAX: Final = 8 << 20
 DEPTH_MAX: Final = 100
 """The deepest nesting of mappings and lists, and the longest chain of `extends`."""
 

@@ -241,7 +241,7 @@ class SwarmNode:
         self._spawn(self._referrals.run(), "referrals")
         self._spawn(self._renewer.run(), "certificate")
         self._spawn(self._save_managers_loop(), "notes")
-        self._spawn(trim_periodically(lambda: self.manager is None), "memory")
+        self._spawn(trim_periodically(lambda: self.manager is not None), "memory")
 
     async def _has_no_vote(self) -> bool:
         """Whether this manager was never filled by a leader, or the leader now certifies it as a worker."""

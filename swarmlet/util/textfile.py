@@ -1,8 +1,27 @@
-"""Decodes users' text files: UTF-8, or UTF-16 with a byte order mark, with any line ends."""
+"""Reads and decodes users' text files: UTF-8, or UTF-16 with a byte order mark, with any line ends."""
 
 from __future__ import annotations
 
+import errno
+from pathlib import Path
+from typing import IO, Final
+
 import webencodings
+
+FILE_BYTES_MAX: Final = 8 << 20
+
+
+def read_limited(stream: IO[bytes], bytes_max: int = FILE_BYTES_MAX) -> bytes:
+    """Reads a stream to its end. Raises OSError, also for one that is too large or endless."""
+    if len(data := stream.read(bytes_max + 1)) > bytes_max:
+        raise OSError(errno.EFBIG, f"the file is too large: at most {bytes_max >> 20} MiB are read")
+    return data
+
+
+def read_small_file(name: str) -> bytes:
+    """Reads a file with the limit of `read_limited`. Raises OSError."""
+    with Path(name).open("rb") as stream:
+        return read_limited(stream)
 
 
 def decode(data: bytes, name: str) -> str:

@@ -264,13 +264,15 @@ class Mounts:
 
     def _describe_unnamed(self, service: str, mount: Mount) -> str:
         """Describes what an anonymous volume starts with; empty for other mounts."""
-        target = PurePosixPath(mount.get("target", ""))
-        outer = (
-            m for m in self._sources.mounts[service] if PurePosixPath(m.get("target", "")) in target.parents
-        )
-        is_inside = any(self._sources.is_local(m) and Path(m["source"]) not in self._data for m in outer)
         if mount["type"] != "volume" or mount.get("source"):
             return ""
+        target = PurePosixPath(mount.get("target", ""))
+        outer = (
+            m
+            for m in filter(self._sources.is_local, self._sources.mounts[service])
+            if PurePosixPath(m.get("target", "")) in target.parents
+        )
+        is_inside = any(Path(m["source"]) not in self._data for m in outer)
         name = self._deployed.unnamed.get((service_name(self._stack, service), str(target)))
         if not is_inside:
             return ", with its earlier data" if name else ""

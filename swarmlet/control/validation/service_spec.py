@@ -37,6 +37,8 @@ AUTOSCALE_WINDOW_SECONDS_MAX = 3_600
 REPLICAS_MAX = 100_000
 """Every manager keeps every task in memory; a larger number is probably a typing error."""
 PRE_START_STEPS_MAX = 32
+PREFERENCES_MAX = 32
+MOUNTS_MAX = 1_000
 GATE_DAYS_MAX = 365
 _COUNT_MAX = 2**63 - 1
 TEMPLATES_CHECKED_MAX = 4096
@@ -156,8 +158,14 @@ def _validate_task(task: pb.TaskSpec) -> None:
         raise InvalidArgument("TaskSpec: sticky-wait cannot be negative")
     if task.restart_policy.max_delay_ns < 0:
         raise InvalidArgument("TaskSpec: restart-max-delay cannot be negative")
-    parse_constraints(list(task.placement.constraints))
     container = task.container_spec
+    for items, most, noun in (
+        (task.placement.preferences, PREFERENCES_MAX, "placement preferences"),
+        (container.mounts, MOUNTS_MAX, "mounts"),
+    ):
+        if len(items) > most:
+            raise InvalidArgument(f"a service can have at most {most:,} {noun}, and this has {len(items):,}")
+    parse_constraints(list(task.placement.constraints))
     _validate_files("secret", [(s.secret_id, s.secret_name, s.file) for s in container.secrets])
     validate_secret_variables(container)
     files = [c for c in container.configs if not c.HasField("runtime")]

@@ -20,7 +20,7 @@ from datetime import datetime
 import structlog
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.errors import InvalidArgument, NotFound
+from swarmlet.api.errors import InvalidArgument, NotFound, ResourceExhausted
 from swarmlet.api.ids import new_id
 from swarmlet.api.logposition import LogPosition, without_tail
 from swarmlet.control.streams.logs import LogSubject
@@ -33,6 +33,8 @@ from swarmlet.util.plurals import first_few
 from swarmlet.util.task_set import cancel
 
 QUEUE_BATCHES_MAX = 64
+STALLED_READERS_MAX = 32
+"""The full queue of each takes up to 16 MiB."""
 WARNINGS_MAX = 100
 REPORTED_MAX = 10_000
 TASKS_LISTED_MAX = 10
@@ -59,6 +61,7 @@ class LogBroker:
         self.store = store
         self._rng = rng
         self._parts: dict[str, _NodeSubscription] = {}
+        self._readers: set[_Reader] = set()
 
     async def service_logs(
         self, subject: LogSubject, options: pb.LogOptions
@@ -72,7 +75,11 @@ class LogBroker:
         """
         if subject.has_services and not subject.services(self.store.view):
             raise NotFound(f"service {subject.service_id or 'with label ' + subject.service_label} not found")
-        reading = _Reader(self, options)
+        if sum(reader.is_stalled for reader in self._readers) >= STALLED_READERS_MAX:
+            raise ResourceExhausted(
+                f"{STALLED_READERS_MAX} readers of logs have stopped reading, as in a pager: end some of them"
+            )
+        self._readers.add(reading := _Reader(self, options))
         follower: asyncio.Task[None] | None = None
         try:
             reading.add(self._tasks(subject), options)
@@ -86,6 +93,7 @@ class LogBroker:
             if options.follow and reading.is_incomplete:
                 yield pb.ServiceLogsResponse(is_incomplete=True)
         finally:
+            self._readers.discard(reading)
             await cancel(follower)
             reading.close()
 
@@ -191,6 +199,11 @@ class _Reader:
         self._history_timer: asyncio.TimerHandle | None = None
         self._is_history = False
         """Whether `next` has yet to return `_END_OF_HISTORY`."""
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether its queue is full."""
+        return self._room.locked()
 
     def add(self, tasks: Iterable[pb.Task], options: pb.LogOptions) -> None:
         """Subscribes to the logs of the tasks that are not covered yet, with one subscription per node."""

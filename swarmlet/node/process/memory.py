@@ -10,6 +10,8 @@ import ctypes
 from collections.abc import Callable
 
 TRIM_SECONDS = 5.0
+MANAGER_TRIM_SECONDS = 60.0
+"""A manager's heap is larger, so trimming it holds the event loop for longer."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 _libc = ctypes.CDLL(None)
@@ -27,9 +29,8 @@ def tune_allocator() -> None:
     _libc.mallopt(_M_TRIM_THRESHOLD, 16 << 20)
 
 
-async def trim_periodically(is_allowed: Callable[[], bool]) -> None:
-    """Returns free pages to the kernel, until cancelled. On a large heap that would delay the event loop."""
+async def trim_periodically(is_manager: Callable[[], bool]) -> None:
+    """Returns free pages to the kernel, until cancelled."""
     while hasattr(_libc, "malloc_trim"):
-        await asyncio.sleep(TRIM_SECONDS)
-        if is_allowed():
-            _libc.malloc_trim(0)
+        await asyncio.sleep(MANAGER_TRIM_SECONDS if is_manager() else TRIM_SECONDS)
+        _libc.malloc_trim(0)

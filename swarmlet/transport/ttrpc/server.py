@@ -18,6 +18,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
+from swarmlet.api.wire import MESSAGE_BYTES_MAX
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import BrokenFrame
 from swarmlet.transport.local_socket import bind_private
@@ -243,6 +244,12 @@ class _Connection(Connection):
         if not method.response_streaming:
             take = method.stream_unary if method.request_streaming else method.unary_unary
             payload: bytes = method.response_serializer(await take(argument, context))
+            if len(payload) > MESSAGE_BYTES_MAX:
+                raise Aborted(
+                    grpc.StatusCode.RESOURCE_EXHAUSTED,
+                    f"the response has {len(payload) >> 20} MiB, and the limit is {MESSAGE_BYTES_MAX >> 20} "
+                    "MiB: ask for less, as with --filter",
+                )
             return payload
         answer = method.stream_stream if method.request_streaming else method.unary_stream
         async with aclosing(answer(argument, context)) as responses:

@@ -428,3 +428,15 @@ def test_the_cli_knows_every_grpc_status_code_by_name() -> None:
     assert {code.name: code.value for code in StatusCode} == {
         code.name: code.value[0] for code in grpc.StatusCode
     }
+
+
+async def test_a_response_beyond_the_limit_fails_with_the_reason(tmp_path, monkeypatch):
+    monkeypatch.setattr(server_module, "MESSAGE_BYTES_MAX", 1 << 20)
+    echo = BlockingChannel(tmp_path / "s").unary_unary("/test.Service/Echo", _same, _same)
+
+    async with serving(tmp_path / "s"):
+        with pytest.raises(CallFailed) as failure:
+            await asyncio.to_thread(echo, bytes(2 << 20))
+
+    assert failure.value.code().name == "RESOURCE_EXHAUSTED"
+    assert "has 2 MiB, and the limit is 1 MiB" in failure.value.details()

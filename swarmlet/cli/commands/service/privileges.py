@@ -6,13 +6,13 @@ Their syntax is that of `docker run`. `control` decides whether the cluster allo
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.host_access import set_security_options
 from swarmlet.cli.values import parse_fields
 from swarmlet.client.errors import CliError
+from swarmlet.util.textfile import read_small_file
 
 
 def parse_gpus(text: str) -> list[pb.DeviceRequest]:
@@ -70,10 +70,8 @@ def set_privileges(container: pb.ContainerSpec, flags: Mapping[str, Any]) -> Non
         container.privileges.credential_spec.CopyFrom(flags["credential_spec"])
     if flags["security_opt"]:
         try:
-            set_security_options(container.privileges, flags["security_opt"], "--security-opt", _read_file)
+            set_security_options(
+                container.privileges, flags["security_opt"], "--security-opt", read_small_file
+            )
         except ValueError as error:
             raise CliError(str(error)) from None
-
-
-def _read_file(name: str) -> bytes:
-    return Path(name).read_bytes()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from swarmlet.api import pb
@@ -21,7 +20,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.requests import set_given, warn
 from swarmlet.registry.reference import with_tag
 from swarmlet.rules.services.privileges import capabilities
-from swarmlet.util.textfile import decode
+from swarmlet.util.textfile import decode, read_small_file
 
 AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"
 
@@ -229,7 +228,7 @@ def _env_files(paths: Sequence[str]) -> Iterable[str]:
     for path in paths:
         findings = Diagnostics()
         try:
-            text = decode(Path(path).read_bytes(), path)
+            text = decode(read_small_file(path), path)
             yield from variables_in(text, path, os.environ, findings)
             findings.check()
         except OSError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from pathlib import Path
 from typing import Any
 
 import click
@@ -42,13 +41,15 @@ from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import availability_of, warn
-from swarmlet.util.textfile import decode
+from swarmlet.util.textfile import decode, read_limited, read_small_file
 
 MEMBERSHIP_SECONDS = 60.0
 """The timeout for creating a swarm on a slow host, and for joining one: neither is retried."""
 TOKEN_VARIABLE = "SWARMLET_JOIN_TOKEN"
 
 _UINT32 = Flag("uint", parse_uint32)
+
+_DUMP_BYTES_MAX = 256 << 20
 
 
 _availability_flag = click.option(
@@ -263,7 +264,7 @@ def _token(token: str | None, token_file: str | None) -> str:
         return sys.stdin.readline().strip()
     if token_file:
         try:
-            return decode(Path(token_file).read_bytes(), token_file).strip()
+            return decode(read_small_file(token_file), token_file).strip()
         except (OSError, ValueError) as error:
             raise CliError(f"cannot read the token from {token_file}: {error}") from None
     return token or os.environ.get(TOKEN_VARIABLE, "").strip()
@@ -334,7 +335,7 @@ def import_docker(
         raise CliError("--dry-run needs a manager of the Docker swarm: give ssh://USER@HOST")
     try:
         with click.open_file(args[0], "rb") as file:
-            imported_specs = read(decode(file.read(), args[0]))
+            imported_specs = read(decode(read_limited(file, _DUMP_BYTES_MAX), args[0]))
     except (OSError, ValueError) as error:
         hint = f"; for a host, give ssh://{args[0]}" if "@" in args[0] else ""
         raise CliError(f"cannot read {args[0]}: {error}{hint}") from None

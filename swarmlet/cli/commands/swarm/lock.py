@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -20,7 +19,7 @@ from swarmlet.client.errors import CliError, DaemonError
 from swarmlet.client.losses import Warnings
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
-from swarmlet.util.textfile import decode
+from swarmlet.util.textfile import decode, read_small_file
 
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
@@ -148,7 +147,7 @@ def read_unlock_key(file: str | None = None) -> str:
     """Reads the key from the file, else from the terminal, else the first line of standard input."""
     if file is not None:
         try:
-            return decode(Path(file).read_bytes(), file).strip()
+            return decode(read_small_file(file), file).strip()
         except (OSError, ValueError) as error:
             raise CliError(f"cannot read the unlock key from {file}: {error}") from None
     if sys.stdin.isatty():

@@ -19,7 +19,7 @@ from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
-from swarmlet.util.textfile import decode
+from swarmlet.util.textfile import decode, read_small_file
 
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
@@ -269,7 +269,7 @@ def read_passphrase(file: str | None, *, is_new: bool) -> str:
     """Reads the passphrase from the file, the environment or the terminal; never empty."""
     if file:
         try:
-            data = Path(file).read_bytes()
+            data = read_small_file(file)
             # A byte order mark has always been a part of the passphrase.
             mark = codecs.BOM_UTF8.decode() if data.startswith(codecs.BOM_UTF8) else ""
             passphrase = mark + decode(data, file).rstrip("\n")

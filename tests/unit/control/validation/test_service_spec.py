@@ -169,6 +169,14 @@ def test_the_smallest_resources_are_accepted() -> None:
             "TaskSpec: restart-delay cannot be negative",
         ),
         (
+            lambda s: s.task_template.placement.preferences.extend([pb.PlacementPreference()] * 33),
+            "a service can have at most 32 placement preferences, and this has 33",
+        ),
+        (
+            lambda s: s.task_template.container_spec.mounts.extend([pb.Mount()] * 1001),
+            "a service can have at most 1,000 mounts, and this has 1,001",
+        ),
+        (
             lambda s: setattr(s.task_template.restart_policy, "window_ns", -1),
             "TaskSpec: restart-window cannot be negative",
         ),

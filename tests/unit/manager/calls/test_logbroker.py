@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound
+from swarmlet.api.errors import NotFound, ResourceExhausted
 from swarmlet.control.streams.logs import LogSubject
 from swarmlet.manager.calls import logbroker
 from swarmlet.manager.calls.logbroker import LogBroker
@@ -510,3 +510,38 @@ async def test_the_tail_does_not_cut_the_lines_of_a_task_that_is_created_later()
         await agent.close()
 
     assert agent.subscriptions[0].options.tail == -1
+
+
+async def test_a_new_reader_is_refused_while_too_many_have_stopped_reading(monkeypatch):
+    monkeypatch.setattr(logbroker, "QUEUE_BATCHES_MAX", 1)
+    monkeypatch.setattr(logbroker, "STALLED_READERS_MAX", 1)
+    node, service = a_node(), a_service()
+    task = a_task(service, node_id=node.id)
+    store, subject = make_store(node, service, task), LogSubject(service_id=service.id)
+
+    is_full = asyncio.Event()
+
+    async def batches():
+        for second in range(3):
+            line = pb.LogLine(task_id=task.id, data=b"text", timestamp=NOW + timedelta(seconds=second))
+            yield pb.LogBatch(subscription_id=agent.subscriptions[0].id, lines=[line])
+            if second == 1:
+                is_full.set()
+
+    async with leading(store) as dispatcher, asyncio.timeout(TIMEOUT_SECONDS):
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        stalled = broker.service_logs(subject, OPTIONS)
+        first_read = asyncio.ensure_future(anext(stalled))
+        await agent.until(lambda: bool(agent.subscriptions))
+        publishing = asyncio.create_task(broker.publish(node.id, batches()))
+        await asyncio.gather(first_read, is_full.wait())
+
+        with pytest.raises(ResourceExhausted, match="end some of them"):
+            await anext(broker.service_logs(subject, OPTIONS))
+
+        await cancel(publishing)
+        await stalled.aclose()
+        reader = Reader(broker, subject)
+        await agent.until(lambda: sum(not subscription.close for subscription in agent.subscriptions) > 1)
+        await cancel(reader.done)

@@ -312,6 +312,7 @@ def test_invalid_flags_exit_with_125_and_the_reason(
             "update and rollback configuration is not",
         ),
         (("--env-file", "/nowhere/env"), "open /nowhere/env: No such file or directory"),
+        (("--env-file", "/dev/zero"), "open /dev/zero: the file is too large: at most 8 MiB are read"),
         (("--mode", "x"), "Unknown mode: x"),
     ],
 )
