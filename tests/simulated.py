@@ -311,6 +311,11 @@ class SimulatedController:
         if task is not None:
             task.end(_KILLED_EXIT_CODE)
 
+    async def reset(self) -> None:
+        behaviour = self._existing().behaviour
+        self._runtime.forget(self._spec.id)
+        self._runtime.create(self._spec, behaviour)
+
     async def release(self) -> None:
         return
 

@@ -217,8 +217,8 @@ async def call(socket: Path, path: str, body: object = None, *, seconds: float =
         return await response.json()
 
 
-async def run(*command: str) -> None:
-    """Raises CommandFailed unless the command ends in time, and with status 0."""
+async def run(*command: str) -> str:
+    """Returns the output. Raises CommandFailed unless the command ends in time, and with status 0."""
     process = await asyncio.create_subprocess_exec(
         *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
@@ -233,6 +233,7 @@ async def run(*command: str) -> None:
             await process.wait()
     if process.returncode != 0:
         raise CommandFailed(f"{' '.join(command)}: {output.decode(errors='replace').strip()[-500:]}")
+    return output.decode(errors="replace")
 
 
 def program_of(pid: int) -> str:

@@ -15,7 +15,7 @@ from pathlib import Path
 from time import monotonic
 from uuid import uuid4
 
-from benchmarks.weather import broken_engines, broken_paths, partial_cuts, workload
+from benchmarks.weather import broken_engines, broken_paths, lost_managers, partial_cuts, workload
 from benchmarks.weather.clusters import Cluster, CommandFailed, SwarmletCluster, call, run
 from benchmarks.weather.trial import Outcome, Role, Trial
 from swarmlet.lab import engines
@@ -95,7 +95,18 @@ def all_rows() -> list[Row]:
         Row("push", "a push over 10 Mbit/s", _push, _undisturbed, has_docker=False, prepare=_use_reno),
         *_engines(),
     ]
-    return [*three_managers, *_gaps("only-manager", "the only manager", "leader", managers=1, workers=2)]
+    one_manager = [
+        *_gaps("only-manager", "the only manager", "leader", managers=1, workers=2),
+        Row(
+            "crash-without-manager",
+            "a replica crashes while the only manager is off: it runs again",
+            lost_managers.crash_without_manager,
+            role="worker",
+            managers=1,
+            workers=2,
+        ),
+    ]
+    return [*three_managers, *one_manager]
 
 
 def _gaps(name: str, subject: str, role: Role, managers: int = 3, workers: int = 1) -> list[Row]:

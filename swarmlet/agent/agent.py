@@ -16,6 +16,7 @@ import structlog
 
 from swarmlet import __version__
 from swarmlet.agent.clock_reports import ClockReports
+from swarmlet.agent.crash_notices import CrashNotices, NoticeChannel
 from swarmlet.agent.diagnostics import NetworkDiagnostics
 from swarmlet.agent.extensions import PipeOutput, TaskHooks
 from swarmlet.agent.link import LinkSession, ManagerLink
@@ -82,6 +83,7 @@ class Agent:
         standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
         probe_paths: Probe | None = None,
+        notice_channel: NoticeChannel | None = None,
         measure_memory: MeasureMemory | None = None,
         is_reboot_required: Callable[[], bool] = lambda: False,
         certificate_dates: Callable[[], tuple[datetime, datetime]] | None = None,
@@ -92,8 +94,8 @@ class Agent:
         what to report of the node's certificate, `standalone_containers` the containers on the cluster's
         networks that do not belong to a task; `describe_network` adds the rest of the network's part to a
         description. Call `describe_again` when any of them changes. Without `tables` the endpoint table is
-        not saved, and without `probe_paths` only the leader takes tasks out of it. The caller closes
-        `runtime`, `link` and `network`.
+        not saved, and without `probe_paths` and `notice_channel` only the leader takes tasks out of it. The
+        caller closes `runtime`, `link` and `network`.
         """
         self._node_id = node_id
         self._runtime = runtime
@@ -131,6 +133,7 @@ class Agent:
         """The newest table from a leader."""
         self._reachability = Reachability(node_id)
         self._probe_paths = probe_paths
+        self._notice_channel = notice_channel
         self._table_changed = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
         self._watched_paths: list[str] = []
@@ -150,6 +153,7 @@ class Agent:
         """
         self._running = asyncio.current_task()
         self.cut_off_since = asyncio.get_running_loop().time()
+        self._worker.absence.begin()
         background = TaskSet()
         background.spawn(self._save_tables())
         try:
@@ -165,6 +169,15 @@ class Agent:
                     report=self.describe_again,
                 )
                 background.spawn(probing)
+            if self._notice_channel is not None:
+                notices = CrashNotices(
+                    self._node_id,
+                    self._notice_channel,
+                    self._reachability,
+                    machines=self._worker.machines,
+                    reroute=self._reroute,
+                )
+                background.spawn(notices.run(self._worker.absence))
             await self._keep_session()
         except NotFound as error:
             log.error("this node is no longer part of the swarm, stopping its agent", reason=str(error))
@@ -285,6 +298,7 @@ class Agent:
                 if self.is_connected:
                     backoff.reset()
                     self.cut_off_since = asyncio.get_running_loop().time()
+                self._worker.absence.begin()
             if self._assigned is None and not redirected:
                 await self._apply_saved_table()
             if not redirected:
@@ -311,7 +325,7 @@ class Agent:
                 services_digest=self._worker.services_digest,
                 nodes_digest=self._worker.nodes_digest,
                 transport=session.transport,
-                has_reported_all=self._worker.has_had_session.is_set() and self._reporter.is_confirmed,
+                has_reported_all=self._has_reported_all(),
             )
             await session.send(pb.AgentMessage(hello=hello))
             messages = aiter(session)
@@ -334,6 +348,11 @@ class Agent:
             )
             for work in finished_tasks:
                 work.result()
+
+    def _has_reported_all(self) -> bool:
+        """Whether the managers have stored the present state of all of this node's tasks."""
+        has_crashes = any(machine.unreported_crash for machine in self._worker.machines())
+        return self._worker.has_had_session.is_set() and self._reporter.is_confirmed and not has_crashes
 
     async def _receive(self, session: LinkSession, messages: AsyncIterator[pb.ManagerMessage]) -> None:
         """Dispatches the manager's messages. Raises Unavailable when they end or time out."""
@@ -361,6 +380,7 @@ class Agent:
                         table = self._assigned = self._worker.apply(assignments)
                         self._worker.hooks.take(assignments, self._reachability.update(table))
                         self._table_changed.set()
+                        self._worker.absence.end()
                         confirming.spawn(self._apply_and_confirm(session, table, assignments.version))
                     case "confirmation":
                         self._reporter.confirmed(message.confirmation.sequence)
@@ -415,7 +435,7 @@ class Agent:
             log.warning("cannot apply the last known endpoint table", error=str(error))
 
     async def _reroute(self, table: EndpointTable) -> None:
-        """Updates routers and networks after the set of unreachable nodes has changed."""
+        """Updates routers and networks after the unreachable nodes or the crashed tasks have changed."""
         self._worker.hooks.reroute(table)
         self._table_changed.set()
         # No retry is needed here: the service proxy retries the changes that the kernel refuses.

@@ -9,6 +9,9 @@ it is also ready for connections is a separate part of its status, which `agent.
 
 An unhealthy task keeps running until its desired state is FAILED: see `manager.orchestrator.unhealthy`.
 
+A task that crashes while its node has no leader may be restarted in place, and then stays RUNNING. Its end is
+not reported meanwhile, so that no leader has replaced it for that crash.
+
 Some waits have no limit, because giving up could run a task twice. Each wait that lasts therefore puts its
 reason into the task's status.
 """
@@ -21,12 +24,15 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from copy import deepcopy
 from datetime import datetime
+from functools import partial
 
 import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from swarmlet.agent.leader_absence import LeaderAbsence
 from swarmlet.agent.ports.calls import Services
 from swarmlet.agent.ports.watcher import PortWatcher
+from swarmlet.agent.restarts_in_place import ABSENCE_SECONDS, Crash, may_restart, plan_restart
 from swarmlet.api import pb, taskstate
 from swarmlet.api.pb import TaskState
 from swarmlet.network.table import ServiceProxy
@@ -72,6 +78,7 @@ class TaskMachine:
         running: Callable[[pb.Task, TaskController], AbstractAsyncContextManager[None]],
         start_wait_reason: str = "",
         has_session: asyncio.Event,
+        absence: LeaderAbsence,
         hostname: str,
         services: Services = tuple,
     ) -> None:
@@ -98,7 +105,11 @@ class TaskMachine:
         self._last_return = Timestamp()
         self._wait_reason: Callable[[], str] = str
         self.controller = make_controller(self._progress)
-        self._ports = PortWatcher(task, services, now, self._report_ports)
+        self._new_port_watcher = partial(PortWatcher, task, services, now, self._report_ports)
+        self._ports = self._new_port_watcher()
+        self._absence = absence
+        self.unreported_crash: Crash | None = None
+        """Set while the task waits for its restart in place."""
         self._network = network
         self._now = now
         self._changed = changed
@@ -119,6 +130,17 @@ class TaskMachine:
     @property
     def has_ended(self) -> bool:
         return taskstate.is_terminal(self.status.state)
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether the task has ended, or has crashed and waits for its restart in place."""
+        return self.has_ended or self.unreported_crash is not None
+
+    @property
+    def is_restarting(self) -> bool:
+        """Whether the task has been restarted in place, and is not ready yet."""
+        restarts = self.status.restarts_in_place
+        return restarts.is_starting or bool(restarts.crashed_at and self.status.closed_ports.ports)
 
     @property
     def is_stopping(self) -> bool:
@@ -175,8 +197,11 @@ class TaskMachine:
         """Runs the task until it ends or must stop, then stops it and releases its resources."""
         if not self.has_ended and taskstate.is_to_run(self.desired):
             await first_of(self._live(), self._stop_requested())
+        if not self.has_ended and self.unreported_crash is not None:
+            await self._report_end(self.unreported_crash.error)
         if not self.has_ended:
             await self._shut_down()
+        self.unreported_crash = None
         # A terminal status does not prove an end: it may be the managers', or follow an error of the runtime.
         await self._stop()
         await self._network.withdraw(self.task.id)
@@ -197,12 +222,23 @@ class TaskMachine:
     async def _live(self) -> None:
         """Starts the task and waits for its end. An error ends the task as FAILED or REJECTED."""
         try:
-            await self._run_until_exit()
+            await self._prepare()
+            crash = await self._run_until_exit()
+            while await self._restart_in_place(crash):
+                crash = await self._run_until_exit()
+            await self._report_end(crash.error)
         except (TaskRejected, TaskFailed) as error:
             await self._fail(error)
         except Exception as error:
             log.exception("runtime failed", task=self.task.id)
             self._end(pb.TASK_STATE_FAILED, f"runtime failed: {error!r}")
+
+    async def _report_end(self, error: TaskFailed | None) -> None:
+        """Reports a task that has ended by itself as FAILED, or without an error as COMPLETE."""
+        if error is None:
+            self._enter(pb.TASK_STATE_COMPLETE, "finished")
+        else:
+            await self._fail(error)
 
     async def _fail(self, error: TaskRejected | TaskFailed) -> None:
         """Reports the task as REJECTED or FAILED; as interrupted if an unwritable disk kept it from starting.
@@ -228,8 +264,8 @@ class TaskMachine:
             await self._keep_output()
             self._end(pb.TASK_STATE_FAILED, message, error)
 
-    async def _run_until_exit(self) -> None:
-        """Takes the task through all states up to RUNNING, and to COMPLETE if it exits cleanly."""
+    async def _prepare(self) -> None:
+        """Takes the task through all states up to STARTING."""
         self._enter(pb.TASK_STATE_ACCEPTED, "accepted")
         self._enter(pb.TASK_STATE_PREPARING, "preparing")
         with self._explaining(self.controller.wait_reason):
@@ -249,19 +285,64 @@ class TaskMachine:
             # A request to stop has ended one of the waits above, and `_run` is about to cancel `_live`.
             await asyncio.Future()
         self._enter(pb.TASK_STATE_STARTING, "starting")
-        async with AsyncExitStack() as running:
-            with self._explaining(self._why_not_started):
-                await running.enter_async_context(self._running(self.task, self.controller))
-            self._has_run = True
-            await running.enter_async_context(self._ports.watching(self.controller))
-            if self.status.state < pb.TASK_STATE_RUNNING and not self._ports.listens.is_set():
-                with self._explaining(self.controller.wait_reason):
-                    await self.controller.confirm_health(self._ports.listens)
-            if self.status.state == pb.TASK_STATE_RUNNING or await self._opens_ports():
-                await self._serve()
-        if self._ports.port_closed_by_probe:
-            raise TaskFailed("task: ended", 0)
-        self._enter(pb.TASK_STATE_COMPLETE, "finished")
+
+    async def _run_until_exit(self) -> Crash:
+        """Starts the task, reports RUNNING, and returns how it has ended. Raises TaskRejected."""
+        try:
+            async with AsyncExitStack() as running:
+                with self._explaining(self._why_not_started):
+                    await running.enter_async_context(self._running(self.task, self.controller))
+                self._has_run = True
+                await running.enter_async_context(self._ports.watching(self.controller))
+                is_new = (
+                    self.status.state < pb.TASK_STATE_RUNNING or self.status.restarts_in_place.is_starting
+                )
+                if is_new and not self._ports.listens.is_set():
+                    with self._explaining(self.controller.wait_reason):
+                        await self.controller.confirm_health(self._ports.listens)
+                if self.status.state == pb.TASK_STATE_RUNNING or await self._opens_ports():
+                    await self._serve()
+        except TaskFailed as error:
+            return Crash(self._now(), error)
+        return Crash(self._now(), TaskFailed("task: ended", 0) if self._ports.port_closed_by_probe else None)
+
+    async def _restart_in_place(self, crash: Crash) -> bool:
+        """Without a leader, waits for the restart delay and resets the task. Returns whether it has done so.
+
+        A leader that returns before that gets the task's end as usual.
+        """
+        if not self._absence.is_ongoing or not may_restart(self.task, self.status, crash):
+            return False
+        self.unreported_crash = crash
+        delay, restarts = plan_restart(self.task, self.status, crash)
+
+        async def until_due() -> None:
+            await asyncio.sleep(delay.total_seconds())
+            await self._absence.until_lasted(ABSENCE_SECONDS)
+
+        await self._stop()
+        await self._network.withdraw(self.task.id)
+        await first_of(until_due(), self._absence.until_ended())
+        if not self._absence.is_ongoing:
+            return False
+        log.warning("restarting a task without a leader", task=self.task.id, error=restarts.last_error)
+        self._is_stopped = False
+        try:
+            await self.controller.reset()
+        except (TaskRejected, TaskFailed) as error:
+            log.warning("cannot restart a task without a leader", task=self.task.id, error=str(error))
+            return False
+        status = deepcopy(self.status)
+        status.restarts_in_place.CopyFrom(restarts)
+        status.health_error = ""
+        # The watcher, the hooks and the relays continue from this status, as after an adoption.
+        self.task.status.CopyFrom(status)
+        self.task.ClearField("stop_signalled_at")
+        self._ports = self._new_port_watcher()
+        self._fill_readiness(status)
+        self.unreported_crash = None
+        self._publish(status)
+        return True
 
     def _why_not_started(self) -> str:
         """Returns what the starting task waits for: the runtime's reason, or else that of the hooks."""
@@ -487,12 +568,19 @@ class TaskMachine:
     def _report_ports(self) -> None:
         """Publishes the port watcher's findings, if they change the task's status."""
         status = deepcopy(self.status)
-        self._ports.fill(status)
+        self._fill_readiness(status)
         if status.state == pb.TASK_STATE_STARTING and not self._ports.routes_listen.is_set():
             status.closed_ports.CopyFrom(self._ports.report.closed_ports)
             status.message = describe_closed(status.closed_ports)
         if status != self.status:
             self._publish(status)
+
+    def _fill_readiness(self, status: pb.TaskStatus) -> None:
+        """Copies the port watcher's findings into `status`. A task that restarts in place is not ready."""
+        self._ports.fill(status)
+        if status.restarts_in_place.is_starting and not status.HasField("not_ready"):
+            status.not_ready.reason = "its node is restarting it after a crash"
+            status.not_ready.since.CopyFrom(status.restarts_in_place.crashed_at[-1])
 
     def _enter(
         self,
@@ -534,12 +622,15 @@ class TaskMachine:
     def _next_status(self, state: TaskState.ValueType, message: str) -> pb.TaskStatus:
         """Builds a status in `state` with the current time, container status and port findings."""
         status = pb.TaskStatus(state=state, message=message, output=self._output)
-        status.timestamp.FromDatetime(self._now())
+        status.timestamp.FromDatetime(self.unreported_crash.at if self.unreported_crash else self._now())
         status.killed_after_grace = self._was_killed
         if state == pb.TASK_STATE_RUNNING:
             status.health_error = self.status.health_error
         if self.status.HasField("checked_after"):
             status.checked_after.CopyFrom(self.status.checked_after)
+        if self.status.HasField("restarts_in_place"):
+            status.restarts_in_place.CopyFrom(self.status.restarts_in_place)
+            status.restarts_in_place.is_starting = False
         container = self.controller.container_status()
         if container is not None:
             status.container_status.CopyFrom(container)

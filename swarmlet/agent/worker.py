@@ -18,6 +18,7 @@ import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.agent.extensions import TaskHooks
+from swarmlet.agent.leader_absence import LeaderAbsence
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.start_queue import StartQueue, StartRank
 from swarmlet.agent.task_store import TaskStore
@@ -62,6 +63,8 @@ class Worker:
         self._arrivals = itertools.count()
         self.has_had_session = asyncio.Event()
         """Set by the first complete assignments. No task is started until then: it may have been replaced."""
+        self.absence = LeaderAbsence()
+        """Kept current by the agent."""
         self.returned_at = Timestamp()
         """Set by the agent when a session begins: see `NodeStatus.returned_at`."""
         self._checked_after = Timestamp()
@@ -249,6 +252,11 @@ class Worker:
         if task.expected_ports != machine.task.expected_ports:
             machine.task.expected_ports.CopyFrom(task.expected_ports)
             self._note(machine)
+        if _permit_of(task) != _permit_of(machine.task):
+            machine.task.ClearField("restart_permit")
+            if task.HasField("restart_permit"):
+                machine.task.restart_permit.CopyFrom(task.restart_permit)
+            self._note(machine)
         if task.desired_state > machine.desired:
             machine.desire(task.desired_state)
             self._note(machine)
@@ -270,6 +278,7 @@ class Worker:
             running=self.hooks.running,
             start_wait_reason=self.hooks.wait_reason(task),
             has_session=self.has_had_session,
+            absence=self.absence,
             hostname=self.description.hostname,
             services=lambda: self._services.values(),
         )
@@ -418,6 +427,10 @@ def changed_entry(entry: pb.ServiceEndpoints, change: pb.ServiceEndpointsChange)
     # Sort by task id, which is the order in a complete entry.
     updated.endpoints.extend(endpoint for _, endpoint in sorted(endpoints.items()))
     return updated
+
+
+def _permit_of(task: pb.Task) -> pb.RestartPermit | None:
+    return task.restart_permit if task.HasField("restart_permit") else None
 
 
 def _slot_of(task: pb.Task) -> tuple[str, int]:

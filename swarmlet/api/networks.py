@@ -31,6 +31,8 @@ VXLAN_PORT = 4789
 """The default UDP port of the data path."""
 VXLAN_PORT_OPTION = "swarmlet.vxlan-port"
 """In a network's driver state: the data path port, if it is not the default."""
+NOTICE_PORT = 2379
+"""The TCP port for notices of crashed tasks, at each node's own address on the ingress network."""
 ENCRYPTED_OPTION = "encrypted"
 ENCRYPTED_DATA_PATH_PORT = 4793
 """The UDP port of encrypted networks, which is used only inside ESP."""

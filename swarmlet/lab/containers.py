@@ -58,6 +58,11 @@ def kill(url: str, node_id: str) -> None:
     _for_each_container(url, node_id, lambda api, container: api.kill(container), "running", "paused")
 
 
+def kill_one(container_id: str) -> None:
+    """Kills a container of the default engine."""
+    _try(engine_url(), lambda api, container: api.kill(container), container_id)
+
+
 def stop(url: str, node_id: str) -> None:
     """Stops the node's running containers gracefully."""
     _for_each_container(url, node_id, lambda api, container: api.stop(container), "running")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import ssl
 import tempfile
 from collections.abc import Awaitable, Callable
@@ -19,11 +20,12 @@ import aiohttp
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.taskstate import is_running
-from swarmlet.lab import cluster, example, hosts, processes, router_image
+from swarmlet.lab import cluster, containers, example, hosts, processes, router_image
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator, fetch
+from swarmlet.lab.lost_majority import LostMajority
 from swarmlet.lab.show import Show, run_swarmlet, say_kept, take_down
 from swarmlet.util.task_set import cancel
 
@@ -152,7 +154,7 @@ class Scenario:
         self._load = LoadGenerator(urls, rate=REQUESTS_PER_SECOND, keep_alive=True)
 
     async def play(self) -> None:
-        """Runs the chapters: create, scale and update a service, then kill two nodes under load."""
+        """Runs the chapters: create, scale and update a service, then kill nodes and a replica under load."""
         await self._run_swarmlet("node", "ls")
         await self._create_service()
         self._load.start()
@@ -160,7 +162,7 @@ class Scenario:
             await self._scale_service()
             await self._update()
             await self._kill_leader()
-            await self._kill_worker()
+            await self._lose_majority(await self._kill_worker())
             await self._summarize()
         finally:
             await self._load.stop()
@@ -234,8 +236,8 @@ class Scenario:
         await self._lab.wait_ready([leader])
         self._load.enter(self._service_url(leader))
 
-    async def _kill_worker(self) -> None:
-        """Kills the follower with the most tasks, and measures their replacement."""
+    async def _kill_worker(self) -> str:
+        """Kills the follower with the most tasks, measures their replacement, and returns its name."""
         leader = await self._lab.leader()
         loads = {name: await self._count_tasks_on(name) for name in self._names if name != leader}
         victim = max(loads, key=lambda name: loads[name])
@@ -245,6 +247,25 @@ class Scenario:
         died = await self._exit_time(victim)
         await killing
         await self._await_recovery(victim, died, "node killed")
+        return victim
+
+    async def _lose_majority(self, dead: str) -> None:
+        """Kills a second manager beside `dead`, and crashes a replica on the last."""
+        chapter = LostMajority(self._show, self._lab, self._dir_flags, SERVICE, REQUESTS_PER_SECOND)
+        second, survivor = await chapter.choose_nodes(dead)
+        self._load.leave(self._service_url(second))
+        await chapter.play(second, survivor, self._service_url(survivor), self._crash)
+
+    async def _crash(self, task: pb.Task) -> None:
+        """Kills the task's program, and waits for its end."""
+        container = task.status.container_status
+        if self._lab.layout.runtime == "docker":
+            self._show.command(["docker", "kill", container.container_id[:12]])
+            await asyncio.to_thread(containers.kill_one, container.container_id)
+        else:
+            self._show.command(["kill", "-9", str(container.pid)])
+            processes.send([container.pid], signal.SIGKILL)
+            await processes.gone(container.pid)
 
     async def _summarize(self) -> None:
         """Shows the final state, stops the load, and checks the share of requests that succeeded."""
@@ -258,7 +279,7 @@ class Scenario:
             "latency p50 / p99", f"{outcome.latency(0.5) * 1e3:.0f} / {outcome.latency(0.99) * 1e3:.0f} ms"
         )
         self._show.holds(
-            f"{outcome.ok} of {outcome.total} requests were answered through two power failures",
+            f"{outcome.ok} of {outcome.total} requests were answered through all these failures",
             answered >= 0.98,
             outcome.reasons(),
         )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,16 +20,17 @@ from pathlib import Path
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.api.networks import ENGINE_DRIVER, ENGINE_IPAM_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.desired_overlays import vtep_of
+from swarmlet.network.diagnostics.probes import tcp_socket
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose, have_all_nodes_answered
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
-from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
+from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, probe_published
 from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.overlay.data_path import DataPath
@@ -329,6 +331,16 @@ class KernelDataplane:
                 if network_id not in sources and desired.has(network_id, self._node_id, address):
                     sources[network_id] = Source(sandbox.run, address)
         return await self._path_probes.probe(table, sources, paths)
+
+    async def ingress_socket(self, node_id: str) -> tuple[socket.socket, str]:
+        """Returns a new TCP socket of the ingress namespace, and that node's address there.
+
+        Raises NotFound and OSError.
+        """
+        attachment = own_attachment(self._reconciler.in_overlays or EndpointTable(), node_id)
+        if attachment is None:
+            raise NotFound(f"node {node_id} has no address on the ingress network")
+        return await self._ports.run(tcp_socket), str(attachment.address.ip)
 
     async def repair_names(self) -> None:
         """Redirects the containers' DNS queries to this process again."""

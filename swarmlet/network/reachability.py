@@ -22,7 +22,7 @@ from typing import Final
 import structlog
 
 from swarmlet.api import networks, pb
-from swarmlet.network.connections.rules import NodePath, Silence, is_probed, judge, paths_of
+from swarmlet.network.connections.rules import Judged, NodePath, Silence, is_probed, judge, paths_of
 from swarmlet.network.table import EndpointTable, ServiceReader, Verdicts
 from swarmlet.util.task_set import TaskSet
 
@@ -132,9 +132,10 @@ class Reachability:
         self._round = 0
         self._ejected: Mapping[NodePath, Silence] = {}
         self._returns: Counter[str] = Counter()
-        self._marker = ServiceReader(partial(judge, self._encrypted, self._ejected))
+        self._crashes: Mapping[str, pb.CrashNotice] = {}
+        self._marker = self._new_marker()
         self.table: EndpointTable | None = None
-        """The newest table, with the tasks behind ejected paths marked."""
+        """The newest table, with crashed tasks and those behind ejected paths marked."""
         self.broken_paths: Sequence[pb.BrokenPath] = []
         """The paths that have been failing for a while, for the node's description."""
 
@@ -151,9 +152,19 @@ class Reachability:
         if encrypted != self._encrypted:
             self._encrypted = encrypted
             self._path_reader = ServiceReader(partial(_paths_to, encrypted))
-            self._marker = ServiceReader(partial(judge, encrypted, self._ejected))
+            self._marker = self._new_marker()
         self.table = self._marked_table()
         return self.table
+
+    def note_crashes(self, crashes: Mapping[str, pb.CrashNotice]) -> EndpointTable | None:
+        """Replaces the notices of crashed tasks, which are by node id. Returns `table` if that changes it."""
+        if crashes == self._crashes or (before := self.table) is None:
+            return None
+        log.info("nodes that report crashed tasks", nodes=sorted(crashes))
+        self._crashes = crashes
+        self._marker = self._new_marker()
+        self.table = self._marked_table()
+        return None if list(before.services) == self.table.services else self.table
 
     def note_own_return(self) -> None:
         """Records that other nodes may have found this one silent, and reset their ends of connections."""
@@ -292,11 +303,14 @@ class Reachability:
             if back := self._ejected.keys() - ejected.keys():
                 log.info("nodes answer again, or have left", nodes=_node_ids(back))
             self._ejected = ejected
-            self._marker = ServiceReader(partial(judge, self._encrypted, ejected))
+            self._marker = self._new_marker()
         elif self._returns == Counter(before.verdicts.returns):
             return False
         self.table = self._marked_table()
         return (list(before.services), before.verdicts) != (self.table.services, self.table.verdicts)
+
+    def _new_marker(self) -> ServiceReader[Judged]:
+        return ServiceReader(partial(judge, self._encrypted, self._ejected, crashes=self._crashes))
 
     def _marked_table(self) -> EndpointTable:
         """Returns the leader's table with unreachable tasks marked, and with verdicts on connections."""

@@ -48,6 +48,7 @@ from swarmlet.node.connection_warnings import (
 )
 from swarmlet.node.host.advertise import address_from_here, listen_address
 from swarmlet.node.host.networks import network_of, table_file
+from swarmlet.node.host.notice_channel import IngressChannel
 from swarmlet.node.host.runtimes import memory_meter, start_cleanup, why_unresponsive
 from swarmlet.node.process.memory import trim_periodically
 from swarmlet.node.referrals import KnownMembers, Referrals
@@ -180,6 +181,7 @@ class SwarmNode:
             standalone_containers=self.network.guests,
             describe_network=self._describe,
             probe_paths=self.network.probe_paths,
+            notice_channel=IngressChannel(lambda: self.identity, self.network.ingress_socket),
             measure_memory=memory_meter(runtime),
             is_reboot_required=Path("/run/reboot-required").exists,
             now=now,

@@ -52,7 +52,7 @@ def why_no_overlap(
     if act is Act.NODE_LOSS:
         has_volumes = volumes_of(old) and not _is_disposable(spec)
         has_data = has_volumes or _has_data(view, spec, old, old.node_id)
-        return _why_once(view, old) or _why_named(old) or (HAS_DATA if has_data else "")
+        return why_once(view, old) or _why_named(old) or (HAS_DATA if has_data else "")
     if reason := why_one_writer(spec, old.spec):
         return reason
     order = spec.update_config.order if order is None else order
@@ -104,7 +104,7 @@ def why_stays(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> str:
     """Says why no rebalance moves the task; empty if one may."""
     if spec.task_template.placement.sticky_volumes or claimed_keys(view, task) or _has_data(view, spec, task):
         return "its data is there"
-    if task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or _why_once(view, task):
+    if task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or why_once(view, task):
         return "it is to run only once"
     if allows_no_stop(spec) and why_no_overlap(view, spec, task, Act.MOVE):
         return "it would have to stop first, and no replica may be missing"
@@ -159,7 +159,7 @@ def exclude_each_other(one: pb.Task, other: pb.Task) -> bool:
     return one.node_id == other.node_id and bool(has_same)
 
 
-def _why_once(view: Tables, task: pb.Task) -> str:
+def why_once(view: Tables, task: pb.Task) -> str:
     """Says why the task must not run twice; empty if it may.
 
     This applies to jobs, and to migrations that other services wait for according to the last deployment.

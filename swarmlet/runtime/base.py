@@ -5,6 +5,7 @@ task machine calls the controller's methods one at a time, in this order:
 
     prepare -> start -> wait                      the task runs and ends by itself
     ... -> shutdown (-> terminate)                it is told to end
+    ... -> shutdown -> reset -> start -> wait     it is restarted in place
     ... -> release -> remove                      it has ended, and is forgotten some time later
 
 `shutdown`, `terminate` and `remove` may come at any moment after creation, also
@@ -169,6 +170,12 @@ class TaskController(Protocol):
 
     async def terminate(self) -> None:
         """Kills the task at once; returns when no part of it runs or will run. Also allowed after its end."""
+
+    async def reset(self) -> None:
+        """Makes an ended task ready for another `start`, with a fresh root file system.
+
+        It keeps its image, addresses, volumes, secrets and configs. Raises TaskFailed or TaskRejected.
+        """
 
     async def release(self) -> None:
         """Removes what only a running task may have: its secrets and configs, on the node and in memory."""

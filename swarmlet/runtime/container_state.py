@@ -10,7 +10,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.rules.tasks.stop_settings import grace_period_ns
-from swarmlet.runtime.base import Execution, TaskFailed, TaskResources
+from swarmlet.runtime.base import Execution, TaskFailed, TaskInterrupted, TaskResources
 from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import first_of
@@ -72,7 +72,9 @@ class Controller:
         """Set once the task was started, or its start has failed."""
         self._stopping = asyncio.Event()
         self._wait_reasons: list[str] = []
-        self._was_running = task.status.state == pb.TASK_STATE_RUNNING
+        self._was_running = (
+            task.status.state == pb.TASK_STATE_RUNNING and not task.status.restarts_in_place.is_starting
+        )
         """Whether an earlier daemon has seen the task become healthy."""
         self._checked_since = 0.0
         """When the wait for the first health check began, by the loop's clock."""
@@ -91,6 +93,20 @@ class Controller:
 
     def wait_reason(self) -> str:
         return self._wait_reasons[-1] if self._wait_reasons else ""
+
+    def _forget_run(self) -> None:
+        """Allows another start, after which the task has to pass its health check again."""
+        self._stopping.clear()
+        self._begun.clear()
+        self._was_running = False
+
+    def _refuse_unfinished_restart(self) -> None:
+        """For a task that has not been started, raises TaskInterrupted if it has run before.
+
+        Its restart in place was cut short. The host may have booted since, and the node waits for a leader.
+        """
+        if self._task.status.state == pb.TASK_STATE_RUNNING:
+            raise TaskInterrupted("task: its daemon was stopped while it restarted the task")
 
     @contextmanager
     def _waiting_for(self, what: str) -> Iterator[None]:

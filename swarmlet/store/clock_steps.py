@@ -49,6 +49,8 @@ class ClockSteps:
         for name in ("created_at", "updated_at", "running_since", "ready_since", "node_lost_at"):
             self._move(task, moved, name)
         self._move(task, moved.status, "timestamp")
+        for stamp in moved.status.restarts_in_place.crashed_at:
+            stamp.FromNanoseconds(stamp.ToNanoseconds() + self._since_ns(task, stamp))
         self._move(task, moved, "start_after", set_at=task.created_at)
         self._move(task, moved.replaces, "began_at", set_at=task.created_at)
         self._move(task, moved.drain, "turn_at")

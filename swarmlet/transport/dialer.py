@@ -50,9 +50,14 @@ class Dialer:
         """
         host, port = split_address(address)
         seconds_max = PEER_CONNECT_SECONDS if self._protocol == PEER_PROTOCOL else CONNECT_SECONDS
-        context = self._context()
         sock = await first_connected(host, tls_ports(port), seconds_max=seconds_max)
-        transport = await create_transport(sock, protocol, ssl=context, server_hostname=peer)
+        return await self.handshake(sock, peer, protocol)
+
+    async def handshake(
+        self, sock: socket.socket, peer: str, protocol: Callable[[], asyncio.Protocol]
+    ) -> asyncio.BaseTransport:
+        """Begins mutual TLS with the node `peer` on a connected socket. Raises OSError."""
+        transport = await create_transport(sock, protocol, ssl=self._context(), server_hostname=peer)
         _keep_alive(transport)
         return transport
 

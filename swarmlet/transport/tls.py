@@ -77,7 +77,7 @@ async def connected(host: str, port: int, *, seconds_max: float) -> socket.socke
     candidates = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     for family, kind, protocol, _, address in candidates:
         try:
-            return await _connect(socket.socket(family, kind, protocol), address, seconds_max)
+            return await connect_socket(socket.socket(family, kind, protocol), address, seconds_max)
         except TimeoutError:
             refusals.append(OSError(errno.EHOSTUNREACH, f"{host}:{port} does not answer"))
         except OSError as error:
@@ -86,7 +86,8 @@ async def connected(host: str, port: int, *, seconds_max: float) -> socket.socke
     raise refusals[0]
 
 
-async def _connect(connection: socket.socket, address: Any, seconds_max: float) -> socket.socket:
+async def connect_socket(connection: socket.socket, address: Any, seconds_max: float) -> socket.socket:
+    """Connects the socket and returns it, or closes it and raises OSError."""
     try:
         connection.setblocking(False)
         async with asyncio.timeout(seconds_max):
@@ -136,11 +137,15 @@ class Acceptor:
                 listening.bind(address)
                 listening.listen(BACKLOG)
             on_error.pop_all()
-        self._listening.extend(opened)
         for listening in opened:
-            self._background.spawn(self._accept(listening))
+            self.accept_on(listening)
         bound: int = opened[0].getsockname()[1]
         return bound
+
+    def accept_on(self, listening: socket.socket) -> None:
+        """Takes over a non-blocking socket that listens already."""
+        self._listening.append(listening)
+        self._background.spawn(self._accept(listening))
 
     async def stop(self) -> None:
         """Stops listening and ends unfinished handshakes. Callers close established connections."""

@@ -1,9 +1,10 @@
-"""IPVS avoids a node whose VXLAN or ESP packets are dropped. One lab; the tests run in order."""
+"""IPVS avoids a node whose VXLAN or ESP packets are dropped, and a crashed replica. Tests run in order."""
 
 from functools import partial
 
 import pytest
 
+from tests.network.leaderless import assert_crash_is_avoided_until_restart
 from tests.network.path_lab import NODES, VXLAN, running_path_lab
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
@@ -37,3 +38,7 @@ def test_dropped_esp_packets_fail_no_request_on_an_encrypted_network(lab):
         with lab.dropping("ip protocol esp", one_way=one_way):
             lab.assert_avoided_and_named([through_address], "IP protocol 50 (ESP)")
             assert lab.through_mesh(NODES[0]) == set(NODES)
+
+
+def test_without_a_leader_a_crashed_replica_is_avoided_until_it_serves_again(lab):
+    assert_crash_is_avoided_until_restart(lab)

@@ -24,25 +24,32 @@ _SERVER = "echo $NODE >/tmp/index.html; trap exit TERM; httpd -f -p 8000 -h /tmp
 
 
 class PathLab(RouterLab):
-    def serve(self, name, *flags):
+    def serve(self, name, *flags, first="true"):
+        """Creates a web service, whose tasks run the script `first` before they listen."""
         self.swarmlet(
             *("service", "create", "--no-resolve-image", f"--name={name}", "--update-monitor=500ms"),
-            *("--env=NODE={{.Node.Hostname}}", *flags, IMAGE, "sh", "-c", _SERVER),
+            *("--env=NODE={{.Node.Hostname}}", *flags, IMAGE, "sh", "-c", f"{first}; {_SERVER}"),
         )
 
-    def through_mesh(self, node):
+    def through_mesh(self, node, port=PORT):
         """The nodes whose replicas answer at this node's published port, and 0 if a request fails."""
-        responses = (self.curl(f"http://web:{PORT}/", "-m", "5", node=node) for _ in NODES)
+        responses = (self.curl(f"http://web:{port}/", "-m", "5", node=node) for _ in NODES)
         return {body.strip() or status for status, body in responses}
 
-    def through_address(self, node, service="web"):
-        """Returns the nodes whose replicas answer this node at the virtual IP, and any "failed"."""
+    def virtual_ip(self, service):
         (inspected,) = json.loads(self.swarmlet("service", "inspect", service))
         (network,) = inspected["Spec"]["TaskTemplate"]["Networks"]
         addresses = {vip["NetworkID"]: vip["Addr"] for vip in inspected["Endpoint"]["VirtualIPs"]}
-        request = (
-            f"busybox timeout 5 busybox wget -qO- http://{addresses[network['Target']].split('/')[0]}:8000/"
+        return addresses[network["Target"]].split("/")[0]
+
+    def has_session(self, node):
+        return "Session Transport" in self.swarmlet(
+            "--host", self.lab.layout.node(node).host, "system", "info"
         )
+
+    def through_address(self, node, service="web", address=None):
+        """Returns the nodes whose replicas answer this node at the virtual IP, and any "failed"."""
+        request = f"busybox timeout 5 busybox wget -qO- http://{address or self.virtual_ip(service)}:8000/"
         container = f"$(docker ps --quiet --filter=label={SERVICE_LABEL}={service})"
         script = f"for n in 1 2 3; do {request} || echo failed; done"
         return set(self.on(node, "sh", "-c", f'docker exec {container} sh -c "$0"', script).split())

@@ -6,6 +6,7 @@ must work on slow disks and bad links, with `--kind cluster` one of whole
 clusters, with `--kind placement` one in which services with every rule of placement are
 drained, updated and scaled during faults, with `--kind gaps` one of gaps, pauses and slow
 syncs, in which no task may stop without need,
+with `--kind leaderless` one in which tasks crash while their nodes have no leader,
 with `--kind transactions` two or three commands at once, which must act as in some order,
 with `--kind release` one of harmless changes while a bad release rolls out,
 with `--kind bad-releases` a series of bad releases with default settings,

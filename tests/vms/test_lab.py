@@ -59,6 +59,7 @@ def demo(user):
 def test_the_demo_passes_and_no_request_fails_in_its_update(demo):
     assert "The machines are emulated" in demo
     assert re.search(r"✓ [1-9]\d+ requests during the update, 0 failed", demo)
+    assert re.search(r"✓ its node has restarted it after \d", demo)
     assert "Everything held" in demo
 
 

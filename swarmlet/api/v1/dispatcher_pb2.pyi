@@ -61,7 +61,7 @@ class _EndpointStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Endpoin
     ENDPOINT_STATE_UNREACHABLE: _EndpointState.ValueType  # 3
     """An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
     ENDPOINT_STATE_LOST: _EndpointState.ValueType  # 4
-    """An unreachable one whose connections this node has given up. Never sent either."""
+    """An unreachable one whose connections this node has given up, or one that has crashed. Never sent either."""
     ENDPOINT_STATE_NOT_READY: _EndpointState.ValueType  # 5
     """An active one that balancers treat as draining, because others are ready. Names lead to it. Never sent."""
 
@@ -75,7 +75,7 @@ ENDPOINT_STATE_STARTING: EndpointState.ValueType  # 2
 ENDPOINT_STATE_UNREACHABLE: EndpointState.ValueType  # 3
 """An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
 ENDPOINT_STATE_LOST: EndpointState.ValueType  # 4
-"""An unreachable one whose connections this node has given up. Never sent either."""
+"""An unreachable one whose connections this node has given up, or one that has crashed. Never sent either."""
 ENDPOINT_STATE_NOT_READY: EndpointState.ValueType  # 5
 """An active one that balancers treat as draining, because others are ready. Names lead to it. Never sent."""
 Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
@@ -1885,6 +1885,44 @@ class NetworkReported(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NetworkReported: _TypeAlias = NetworkReported  # noqa: Y015
+
+@_typing.final
+class CrashNotice(_message.Message):
+    """---- between nodes without a leader ----------------------------------------
+
+    The sender's tasks that cannot serve, although the endpoint table says so. It is repeated on a TLS connection
+    between two nodes' addresses on the ingress network, each time behind its length in four bytes, the highest first.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDED_TASK_IDS_FIELD_NUMBER: _builtins.int
+    STARTING_TASK_IDS_FIELD_NUMBER: _builtins.int
+    READDRESSED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ended_task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def starting_task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those that have been restarted in place, and are not ready yet."""
+
+    @_builtins.property
+    def readdressed(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskEndpoint]:
+        """The ids and new `addresses` of tasks whose restart has changed those, as on an engine's default bridge."""
+
+    def __init__(
+        self,
+        *,
+        ended_task_ids: _abc.Iterable[_builtins.str] | None = ...,
+        starting_task_ids: _abc.Iterable[_builtins.str] | None = ...,
+        readdressed: _abc.Iterable[Global___TaskEndpoint] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended_task_ids", b"ended_task_ids", "readdressed", b"readdressed", "starting_task_ids", b"starting_task_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CrashNotice: _TypeAlias = CrashNotice  # noqa: Y015
 
 @_typing.final
 class RelayedHello(_message.Message):

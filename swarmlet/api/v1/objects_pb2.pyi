@@ -3266,7 +3266,9 @@ class ContainerStatus(_message.Message):
     image_fingerprint: _builtins.str
     """Equal for containers of the same build of an image. Only for images that are not pinned to a digest."""
     hostname: _builtins.str
-    """Only if the spec's hostname is a template: the node may be renamed after it has expanded that."""
+    """Only if the spec's hostname is a template: the node may be renamed after it has expanded that.
+    Also after a restart in place, which keeps the first container's hostname.
+    """
     @_builtins.property
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]: ...
     @_builtins.property
@@ -3385,6 +3387,7 @@ class TaskStatus(_message.Message):
     PORT_CHECK_ERROR_FIELD_NUMBER: _builtins.int
     HEALTH_ERROR_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
+    RESTARTS_IN_PLACE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     err: _builtins.str
@@ -3438,6 +3441,8 @@ class TaskStatus(_message.Message):
     def observed_ports(self) -> Global___ObservedPorts:
         """Absent if the node cannot observe the task's sockets."""
 
+    @_builtins.property
+    def restarts_in_place(self) -> Global___RestartsInPlace: ...
     def __init__(
         self,
         *,
@@ -3461,14 +3466,74 @@ class TaskStatus(_message.Message):
         port_check_error: _builtins.str = ...,
         health_error: _builtins.str = ...,
         killed_after_grace: _builtins.bool = ...,
+        restarts_in_place: Global___RestartsInPlace | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "port_status", b"port_status", "restarts_in_place", b"restarts_in_place", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "ended_after_probe", b"ended_after_probe", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "output", b"output", "pending_reason", b"pending_reason", "port_check_error", b"port_check_error", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "ended_after_probe", b"ended_after_probe", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "output", b"output", "pending_reason", b"pending_reason", "port_check_error", b"port_check_error", "port_status", b"port_status", "restarts_in_place", b"restarts_in_place", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskStatus: _TypeAlias = TaskStatus  # noqa: Y015
+
+@_typing.final
+class RestartsInPlace(_message.Message):
+    """The crashes after which a node without a leader has started the task again. Its state stays Running."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CRASHED_AT_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    IN_A_ROW_FIELD_NUMBER: _builtins.int
+    IS_STARTING_FIELD_NUMBER: _builtins.int
+    last_error: _builtins.str
+    in_a_row: _builtins.int
+    """As Task.restarts, for the last of these restarts."""
+    is_starting: _builtins.bool
+    """The new container has not started yet, or has not passed its health check."""
+    @_builtins.property
+    def crashed_at(self) -> _containers.RepeatedCompositeFieldContainer[_timestamp_pb2.Timestamp]:
+        """By the node's clock: the first crash, and as many of the latest as the restart policy counts."""
+
+    def __init__(
+        self,
+        *,
+        crashed_at: _abc.Iterable[_timestamp_pb2.Timestamp] | None = ...,
+        last_error: _builtins.str = ...,
+        in_a_row: _builtins.int = ...,
+        is_starting: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crashed_at", b"crashed_at", "in_a_row", b"in_a_row", "is_starting", b"is_starting", "last_error", b"last_error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestartsInPlace: _TypeAlias = RestartsInPlace  # noqa: Y015
+
+@_typing.final
+class RestartPermit(_message.Message):
+    """The leader's permission to restart a task in place."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EARLIER_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def earlier_attempts(self) -> _containers.RepeatedCompositeFieldContainer[_timestamp_pb2.Timestamp]:
+        """When the earlier tasks of its slot used up attempts of the restart policy."""
+
+    def __init__(
+        self,
+        *,
+        earlier_attempts: _abc.Iterable[_timestamp_pb2.Timestamp] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_attempts", b"earlier_attempts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestartPermit: _TypeAlias = RestartPermit  # noqa: Y015
 
 @_typing.final
 class TaskCause(_message.Message):
@@ -3917,6 +3982,7 @@ class Task(_message.Message):
     IS_ARCHIVED_FIELD_NUMBER: _builtins.int
     STOP_SIGNALLED_AT_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
+    RESTART_PERMIT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -4034,6 +4100,10 @@ class Task(_message.Message):
     def replaces(self) -> Global___Replacement:
         """Absent in a task that has filled an empty slot."""
 
+    @_builtins.property
+    def restart_permit(self) -> Global___RestartPermit:
+        """Set only in what its node is sent. Without it, the task is never restarted in place."""
+
     def __init__(
         self,
         *,
@@ -4082,10 +4152,11 @@ class Task(_message.Message):
         is_archived: _builtins.bool = ...,
         stop_signalled_at: _builtins.float | None = ...,
         replaces: Global___Replacement | None = ...,
+        restart_permit: Global___RestartPermit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "replaces", b"replaces", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "replaces", b"replaces", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

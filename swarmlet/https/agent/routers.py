@@ -178,7 +178,11 @@ class Routers:
         from swarmlet.https.agent.instance import entered
 
         router = _Router(task)
-        is_adopted = task.status.state == pb.TASK_STATE_RUNNING
+        # A router that restarts in place is a new one, unless only its file has the routes.
+        is_restarted = (
+            task.status.restarts_in_place.is_starting and self._has_credentials and self._version > 0
+        )
+        is_adopted = task.status.state == pb.TASK_STATE_RUNNING and not is_restarted
         if self._has_credentials and not is_adopted:
             await self._write(router, await self._config(router))
         await controller.start()

@@ -1,4 +1,4 @@
-"""The demo on virtual machines: three replicas, a rolling update under load, and a power loss.
+"""The demo on virtual machines: three replicas, a rolling update under load, power losses and a crash.
 
 Every command is run as shown. Each claim is checked on the way; one that does not hold is shown and makes
 the exit status 1.
@@ -19,6 +19,7 @@ from swarmlet.api.taskstate import is_ready
 from swarmlet.lab import example
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.loadgen import LoadGenerator
+from swarmlet.lab.lost_majority import LostMajority
 from swarmlet.lab.show import Show, run_swarmlet, say_kept, take_down
 from swarmlet.lab.vms import create, download, ports, resources
 from swarmlet.lab.vms.cluster import VmLab
@@ -49,7 +50,7 @@ def run(directory: Path | None, *, image: str, keep: bool, memory_mib: int | Non
     began = monotonic()
     resources.require_port(example.PUBLISHED_PORT, "the demo's service")
     show = Show()
-    show.title("swarmlet: three virtual machines, one service, a power loss")
+    show.title("swarmlet: three virtual machines, one service, two power losses")
     show.chapter("Three virtual machines become one cluster")
     flags = ["--image", download.shown(image)] if image else []
     flags += ["--memory", f"{memory_mib}m"] if memory_mib else []
@@ -72,14 +73,15 @@ class _Scenario:
         self._lab = lab
         self._dir_flags = dir_flags
         self._slowdown = lab.layout.slowdown
+        self._rate = _EMULATED_REQUESTS_PER_SECOND if lab.layout.emulated else _REQUESTS_PER_SECOND
         self._names = [node.name for node in lab.layout.nodes]
 
     async def play(self) -> None:
-        """Runs the chapters: create a service, update it under load, and kill the leader."""
+        """Runs the chapters: create a service, update it under load, and kill two managers."""
         await self._run_swarmlet("node", "ls")
         await self._create_service()
         await self._update()
-        await self._kill_leader()
+        await self._lose_majority(await self._kill_leader())
 
     async def _create_service(self) -> None:
         self._show.chapter("A service with three replicas, published on every node")
@@ -97,7 +99,7 @@ class _Scenario:
 
     async def _update(self) -> None:
         """Runs a rolling update under load, and checks that no request fails."""
-        rate = _EMULATED_REQUESTS_PER_SECOND if self._lab.layout.emulated else _REQUESTS_PER_SECOND
+        rate = self._rate
         self._show.chapter(f"Rolling update, under {rate} requests a second to every node in turn")
         start_seconds = round(example.SLOW_START_SECONDS * self._slowdown)
         self._show.report(f"version 2 needs {start_seconds} s to listen, and has no health check")
@@ -117,7 +119,8 @@ class _Scenario:
         )
         await self._check_answers(self._names, "version 2")
 
-    async def _kill_leader(self) -> None:
+    async def _kill_leader(self) -> str:
+        """Kills the leader, waits for the failover, and returns the dead machine's name."""
         leader = await self._await_view(lambda *_: True, "a leader")
         node_id = self._lab.layout.node(leader).node_id
         self._show.chapter(f"Power loss of the leader, {leader}: its whole machine dies at once")
@@ -137,6 +140,19 @@ class _Scenario:
         await self._run_swarmlet("node", "ls")
         await self._run_swarmlet("service", "ps", SERVICE)
         await self._check_answers([name for name in self._names if name != leader], "version 2")
+        return leader
+
+    async def _lose_majority(self, dead: str) -> None:
+        """Kills a second manager beside `dead`, and crashes a replica on the last."""
+        chapter = LostMajority(self._show, self._lab, self._dir_flags, SERVICE, self._rate, self._slowdown)
+        second, survivor = await chapter.choose_nodes(dead)
+
+        async def crash(task: pb.Task) -> None:
+            kill = ("docker", "kill", task.status.container_status.container_id[:12])
+            await self._run_swarmlet("lab", "exec", *self._dir_flags, survivor, *kill)
+
+        await chapter.play(second, survivor, URL, crash)
+        await self._run_swarmlet("service", "ps", SERVICE)
 
     def _load_image(self, program: bytes) -> list[str]:
         """Loads an image of this busybox binary into the lab, and returns the service's image and command."""

@@ -36,6 +36,7 @@ from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpoi
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, takes_connections
 from swarmlet.manager.dispatcher.assignments.networks import ShownNetworks
 from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
+from swarmlet.manager.dispatcher.assignments.restart_permits import permit_facts
 from swarmlet.manager.dispatcher.assignments.sources import AssignmentSource
 from swarmlet.manager.dispatcher.copies import Copies, caller_of
 from swarmlet.manager.dispatcher.draining import DrainingTasks
@@ -246,10 +247,19 @@ class Dispatcher:
                             changed.add(task.id)
                 case pb.Service() as service:
                     services[service.id] = None
+                    if change.differs(permit_facts):
+                        for task in self.store.view.tasks.find("service", service.id):
+                            tasks[task.node_id][task.id] = None
                     if change.differs(change_filters.measured_every):
                         self._send_info()
                     if created_paths(service.spec) and change.differs(lambda s: created_paths(s.spec)):
                         self._send_info()
+                case pb.VolumeClaim():
+                    # Restart permits depend on claims.
+                    for claim in (change.old, change.new):
+                        if isinstance(claim, pb.VolumeClaim):
+                            for task in self.store.view.tasks.find("node", claim.spec.node_id):
+                                tasks[task.node_id][task.id] = None
                 case pb.Cluster():
                     self._send_session_settings()
                     if change.differs(lambda cluster: cluster.spec.image_cleanup):

@@ -21,6 +21,7 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
 from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments, ResyncRequired
 from swarmlet.manager.dispatcher.assignments.networks import Source as SurroundingsSource
+from swarmlet.manager.dispatcher.assignments.restart_permits import restart_permit
 from swarmlet.manager.dispatcher.assignments.sources import AssignmentSource
 from swarmlet.store.time_slicer import TimeSlicer
 
@@ -141,7 +142,7 @@ class Session:
         """When the latest of these versions was sent."""
         self._holding_back: asyncio.TimerHandle | None = None
         # What the agent has, and what may differ from it.
-        self._sent: dict[str, tuple[pb.TaskState.ValueType, bytes]] = {}
+        self._sent: dict[str, tuple[pb.TaskState.ValueType, bytes, pb.RestartPermit | None]] = {}
         self._secret_users: dict[str, set[str]] = {}
         self._config_users: dict[str, set[str]] = {}
         self._network_assignments = NetworkAssignments(node_id, source, hello)
@@ -434,20 +435,23 @@ class Session:
         return self._version
 
     def _add_task(self, assignments: pb.Assignments, task: pb.Task) -> None:
-        """Adds the task and its files, if it is new or its desired state or expected ports changed."""
+        """Adds the task and its files, if it is new, or has a new desired state, ports or permit."""
         if task.status.state < pb.TASK_STATE_ASSIGNED:
             return
         has_ended = taskstate.is_terminal(task.status.state)
         if has_ended:
             self._release_files(assignments, task.id)
         desired = self._source.sent_desired_state(task)
-        orders = desired, task.expected_ports.SerializeToString()
+        permit = restart_permit(self._source.store.view, task)
+        orders = desired, task.expected_ports.SerializeToString(), permit
         if self._sent.get(task.id) == orders:
             return
         self._sent[task.id] = orders
         sent = assignments.tasks.add()
         sent.CopyFrom(task)
         sent.desired_state = desired
+        if permit is not None:
+            sent.restart_permit.CopyFrom(permit)
         if not has_ended:
             self._add_files(assignments, task)
 

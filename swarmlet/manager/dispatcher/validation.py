@@ -7,7 +7,10 @@ or to put unreadable data into it. An honest agent stays within every bound.
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
@@ -15,6 +18,7 @@ from swarmlet.api.wire import DESCRIPTION_BYTES_MAX
 from swarmlet.rules.services.callers import CALLS_MAX
 from swarmlet.rules.services.readiness import PORTS_MAX
 from swarmlet.rules.tasks.error_redaction import redact_error
+from swarmlet.rules.tasks.restart_policy import CRASHES_MAX
 from swarmlet.store.tables import Table
 
 FIRST_MESSAGES = ("hello", "not_ready", "copy", "indirect_heartbeat")
@@ -56,8 +60,7 @@ def check_description(description: pb.NodeDescription) -> None:
 def check_log_batch(batch: pb.LogBatch) -> None:
     """Raises InvalidArgument if the batch is too large, or has an invalid timestamp."""
     _check_size("a batch of log lines", batch, LOG_BATCH_BYTES_MAX)
-    times = [line.timestamp for line in batch.lines]
-    if not all(0 <= time.seconds <= LOG_SECONDS_MAX and 0 <= time.nanos < 10**9 for time in times):
+    if not all(_is_valid(line.timestamp) for line in batch.lines):
         raise InvalidArgument("a log line has an invalid timestamp")
 
 
@@ -102,6 +105,8 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
         status.health_error = _redacted(status.health_error, task)
         status.wait_reason = status.wait_reason[:TEXT_LENGTH_MAX]
         _bound_readiness(status)
+        if status.HasField("restarts_in_place"):
+            _bound_restarts(status.restarts_in_place, task)
         status.output = status.output[-TEXT_LENGTH_MAX:]
         _check_size("the status of a task", update, STATUS_BYTES_MAX + 4 * task.endpoint.ByteSize())
         accepted_updates.append(update)
@@ -121,6 +126,18 @@ def _bound_readiness(status: pb.TaskStatus) -> None:
         ports[:] = [port for port in ports[:PORTS_MAX] if 0 < port < 1 << 16]
     if observed.calls:
         del observed.calls[CALLS_MAX:]
+
+
+def _bound_restarts(restarts: pb.RestartsInPlace, task: pb.Task) -> None:
+    """Truncates the list of crashes, drops invalid times, and redacts the error."""
+    restarts.last_error = _redacted(restarts.last_error, task)
+    crashed_at = [deepcopy(time) for time in restarts.crashed_at[:CRASHES_MAX] if _is_valid(time)]
+    del restarts.crashed_at[:]
+    restarts.crashed_at.extend(crashed_at)
+
+
+def _is_valid(time: Timestamp) -> bool:
+    return 0 <= time.seconds <= LOG_SECONDS_MAX and 0 <= time.nanos < 10**9
 
 
 def _redacted(error: str, task: pb.Task) -> str:

@@ -19,10 +19,10 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import monitor_ns_of
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_ready, is_running, is_terminal, ready_since
 from swarmlet.manager.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
-from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.tasks import is_down, is_over, time_of
 from swarmlet.rules.nodes.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.services.budget import budget_group
+from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself, slot_order, waits_for_node
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import SlotKey, Tables, slot_key

@@ -17,7 +17,6 @@ from swarmlet.api.taskstate import (
     ready_since,
 )
 from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
-from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.actions import Wait
 from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.dependencies import (
@@ -40,6 +39,7 @@ from swarmlet.rules.services.revision import Revision, is_held_back
 from swarmlet.rules.services.spec_changes import update_config_of
 from swarmlet.rules.services.updates import last_good_spec
 from swarmlet.rules.tasks.placement_rules import PlacementRules
+from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.service_kind import has_stayed_up, is_early_exit
 from swarmlet.rules.tasks.slot_tasks import Predicate, SlotTasks, age_order, is_done, slot_of
 from swarmlet.store.clock_steps import ClockSteps
@@ -86,7 +86,7 @@ class PlanContext:
         self.update_config = update_config_of(service.spec, f"{self.kind}_config")
         self.is_paced = self.awaits_first_batch or bool(first_batch and self.update_config.delay_ns)
         """Whether slots of the last good revision wait for their turn, even if they do not serve."""
-        self.monitor = restart.timedelta_from_ns(monitor_ns_of(self.update_config))
+        self.monitor = timedelta_from_ns(monitor_ns_of(self.update_config))
         """For how long after its start a task's failure counts as a failure of the update."""
         self.budget = Budget(view, service, now)
 
@@ -196,7 +196,7 @@ class PlanContext:
     @property
     def canary_wait(self) -> timedelta:
         """How long an update is held at its canaries; 0 means until a user promotes it."""
-        return restart.timedelta_from_ns(self.service.spec.canary.wait_ns)
+        return timedelta_from_ns(self.service.spec.canary.wait_ns)
 
     @cached_property
     def data(self) -> frozenset[str]:

@@ -15,7 +15,6 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.gate import after_pre_start
-from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.slot_updates import NO_NODE_MAX
 from swarmlet.manager.orchestrator.tasks import has_elapsed, stop, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import fail_update
@@ -24,6 +23,7 @@ from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.privileges import spec_refusal
+from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import waits_for_node
 from swarmlet.rules.tasks.stop_settings import stopped_until
 from swarmlet.store.clock_steps import ClockSteps

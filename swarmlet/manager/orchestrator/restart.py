@@ -11,41 +11,23 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.taskstate import ended_at
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
+from swarmlet.rules.tasks.restart_policy import delay_before, restarts_in_a_row
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself
-
-GROWING_DELAY_NS_MIN = 10**9
-"""The base of the exponential backoff if the policy's delay is shorter than this."""
-
-
-def delay_before(restarts: int, policy: pb.RestartPolicy) -> timedelta:
-    """Returns the policy's restart delay. With a maximum delay, it doubles with every restart in a row."""
-    delay_ns = policy.delay_ns if policy.HasField("delay_ns") else RESTART_DELAY_NS
-    if restarts > 1 and policy.max_delay_ns > delay_ns:
-        grown = max(delay_ns, GROWING_DELAY_NS_MIN) << min(restarts - 1, 63)
-        return timedelta_from_ns(min(grown, policy.max_delay_ns))
-    return timedelta_from_ns(delay_ns)
 
 
 def restarts_after(ended: pb.Task) -> int:
     """Returns the count of consecutive restarts for an ended task's successor, which sets the backoff.
 
-    The count is 1 again after a task that ran for the maximum restart delay. It is 0 without such a
-    maximum, or if the task did not end by itself.
+    It is 0 if the task did not end by itself.
     """
-    max_delay = timedelta_from_ns(ended.spec.restart_policy.max_delay_ns)
-    if not max_delay or not ended_by_itself(ended):
+    if not ended_by_itself(ended):
         return 0
-    has_lasted = (
-        ended.HasField("running_since") and ended_at(ended) - time_of(ended.running_since) >= max_delay
+    lifetime = (
+        ended_at(ended) - time_of(ended.running_since) if ended.HasField("running_since") else timedelta()
     )
-    return 1 if has_lasted else ended.restarts + 1
-
-
-def timedelta_from_ns(count: int) -> timedelta:
-    return timedelta(microseconds=count / 1000)
+    return restarts_in_a_row(ended.restarts, lifetime, ended.spec.restart_policy)
 
 
 def start_is_due(task: pb.Task, now: datetime) -> bool:

@@ -19,7 +19,6 @@ from swarmlet.api.updatestate import tolerates
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.replacement import Cause, ask_to_replace, ask_to_stop
-from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.slot_updates import (
     SlotUpdate,
     classify_slot,
@@ -33,6 +32,7 @@ from swarmlet.manager.orchestrator.update_waits import waits_of
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.readiness import is_overdue
 from swarmlet.rules.services.spec_changes import Change, classify
+from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import (
     Phase,
     Progress,
@@ -293,5 +293,7 @@ def describe_failure(context: PlanContext, failed: pb.Task) -> str:
         hint = f". If it is meant to end, use {setting}" if is_done(failed) else ""
         return f"{name}: ended after its start, with exit code 0{hint}"
     status = failed.status
-    error = status.err or status.health_error or status.not_ready.reason
+    error = (
+        status.err or status.health_error or status.restarts_in_place.last_error or status.not_ready.reason
+    )
     return f"{name}: {error.strip().rstrip('.') or 'failed without a reason'}"

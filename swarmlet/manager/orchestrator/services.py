@@ -136,6 +136,7 @@ def _slot_inputs(task: pb.Task) -> object:
         bool(task.status.err),
         readiness,
         task.drain,
+        task.status.restarts_in_place,
     )
 
 

@@ -32,6 +32,7 @@ from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, start_prepared
 from swarmlet.manager.reconcile import patch
 from swarmlet.placement.overlap import STAND_IN_DELAY, exclude_each_other, guarded_share
 from swarmlet.rules.services.updates import is_verified
+from swarmlet.rules.tasks.restart_policy import delay_before, timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import (
     SlotTasks,
     ended_by_itself,
@@ -271,7 +272,7 @@ def waits_until(context: PlanContext, task: pb.Task, predecessor: pb.Task) -> da
     is_scaled_away = (
         predecessor.desired_state == pb.TASK_STATE_REMOVE and predecessor.service_id == task.service_id
     )
-    longest = STOP_WAIT_MAX if is_scaled_away else restart.timedelta_from_ns(grace_ns) + STOP_WAIT_MAX
+    longest = STOP_WAIT_MAX if is_scaled_away else timedelta_from_ns(grace_ns) + STOP_WAIT_MAX
     until = max(time_of(task.created_at), time_of(predecessor.updated_at)) + longest
     if not is_over(until, longest, context.now):
         return until
@@ -357,7 +358,7 @@ def _restart(context: PlanContext, ended: pb.Task) -> Action:
     if start_after is not None and start_after > context.now:
         return _restart_delay(ended, start_after)
     restarts = restart.restarts_after(ended)
-    delay = restart.delay_before(restarts, ended.spec.restart_policy)
+    delay = delay_before(restarts, ended.spec.restart_policy)
     if start_after is None and delay and not ended.status.ended_after_probe:
         start_after = context.now + delay
     successor = replace(

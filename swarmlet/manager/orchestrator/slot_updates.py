@@ -15,6 +15,7 @@ from swarmlet.manager.orchestrator.stand_ins import absent_tasks
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, NodeFit, is_over, time_of, was_assigned
 from swarmlet.placement.overlap import STAND_IN_DELAY
 from swarmlet.rules.services.readiness import is_overdue
+from swarmlet.rules.tasks.restart_policy import crash_times
 from swarmlet.rules.tasks.slot_tasks import (
     Progress,
     SlotTasks,
@@ -148,7 +149,7 @@ def _was_tried(context: PlanContext, ended: pb.Task) -> bool:
 
 def fails_update(context: PlanContext, task: pb.Task) -> bool:
     """Whether a task that the update has given to a node counts as one of the update's failures."""
-    if is_overdue(task, context.service):
+    if is_overdue(task, context.service) or _has_monitored_crash(context, task):
         return True
     if task.evicted and not is_terminal(task.status.state):
         # An evicted task fails only after it has drained and stopped. The update must not continue meanwhile.
@@ -165,6 +166,16 @@ def fails_update(context: PlanContext, task: pb.Task) -> bool:
     if task.status.state == pb.TASK_STATE_FAILED and context.counts_all_crashes:
         return True
     return ended_at(task) - time_of(ready_since(task)) <= context.monitor
+
+
+def _has_monitored_crash(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task's node has restarted it in place, after a crash that would have failed the update."""
+    for crashed_at in crash_times(task):
+        is_monitored = crashed_at - time_of(ready_since(task)) <= context.monitor
+        is_counted = context.is_held_back or context.counts_all_crashes or is_monitored
+        if is_counted and crashed_at >= time_of(context.service.update_status.started_at):
+            return True
+    return False
 
 
 def ended_before_update(context: PlanContext, task: pb.Task) -> bool:

@@ -20,7 +20,6 @@ from swarmlet.api.taskcause import set_cause
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.measured_memory import MeasuredMemory
-from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.stand_ins import absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
@@ -45,6 +44,7 @@ from swarmlet.rules.data.volumes import VolumeKey, has_mounts, volume_names
 from swarmlet.rules.nodes.memory import NO_ROOM
 from swarmlet.rules.nodes.rejections import Rejections
 from swarmlet.rules.nodes.spread import Spread, spread_labels
+from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key

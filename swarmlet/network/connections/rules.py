@@ -1,6 +1,7 @@
 """Decides which tasks get this node's new connections, and which lose those that they have. Pure.
 
-Ready tasks are preferred. If none can be reached, all running tasks get connections.
+Ready tasks are preferred. If none can be reached, all running tasks get connections. A task whose node has
+sent a notice of its crash gets none, unless its service has no other.
 
 Only probes count, not what the leader says of a node: a daemon may be silent while its containers serve.
 
@@ -62,18 +63,28 @@ class Judged(NamedTuple):
 
 
 def judge(
-    encrypted: Mapping[str, bool], ejected: Mapping[NodePath, Silence], service: pb.ServiceEndpoints
+    encrypted: Mapping[str, bool],
+    ejected: Mapping[NodePath, Silence],
+    service: pb.ServiceEndpoints,
+    crashes: Mapping[str, pb.CrashNotice] | None = None,
 ) -> Judged:
     """Sets the states of a service's tasks by reachability and readiness, and lists the lost tasks.
 
-    `encrypted`: by network id. `ejected`: the paths that are not healthy. `service` is not modified.
+    `encrypted`: by network id. `ejected`: the paths that are not healthy. `crashes`: by the id of the
+    node that has sent each notice. `service` is not modified.
     """
+    service = _readdressed(service, crashes) if crashes else service
     tasks = service.endpoints
-    if not ejected and not any(task.absence or task.readiness or task.state in _MARKS for task in tasks):
+    crashed = _crashed(tasks, crashes) if crashes else {}
+    if not (
+        ejected or crashed or any(task.absence or task.readiness or task.state in _MARKS for task in tasks)
+    ):
         return Judged(service)
     silences = [max(ejected.get(path, Silence.NONE) for path in paths_of(encrypted, task)) for task in tasks]
-    reachable = _most_reachable(tasks, silences, range(len(tasks)))
-    used = _most_reachable(tasks, silences, _ready(tasks, silences)) or reachable
+    indexes = range(len(tasks))
+    alive = [index for index in indexes if index not in crashed]
+    reachable = _most_reachable(tasks, silences, alive) or _most_reachable(tasks, silences, indexes)
+    used = _most_reachable(tasks, silences, _ready(tasks, silences, alive)) or reachable
     has_alternative = any(silences[index] < Silence.SHORT for index in used)
     server_limit = Silence.LONG if has_alternative else Silence.EXPIRED
     taken_slots = {task.slot for task in tasks if task.slot and _has_taken_its_slot(task)}
@@ -88,9 +99,13 @@ def judge(
         state = pb.ENDPOINT_STATE_ACTIVE if index in used else _unused_state(task, is_lost=is_lost)
         if index in reachable and index not in used:
             state = pb.ENDPOINT_STATE_NOT_READY
-        if state != task.state:
+        # Only a saved table has serving tasks with this mark.
+        has_begun = task.has_begun and task.state not in SERVING
+        if index in crashed and index not in used:
+            state, has_begun = pb.ENDPOINT_STATE_LOST, crashed[index]
+        if (state, has_begun) != (task.state, task.has_begun):
             marked = deepcopy(service) if marked is service else marked
-            marked.endpoints[index].state = state
+            marked.endpoints[index].state, marked.endpoints[index].has_begun = state, has_begun
     return Judged(marked, lost_servers, lost_callers)
 
 
@@ -111,15 +126,41 @@ _MARKS: Final = (pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST, pb.ENDPO
 """The states that only a table saved by an earlier daemon can bring."""
 
 
-def _ready(tasks: Sequence[pb.TaskEndpoint], silences: Sequence[Silence]) -> list[int]:
-    """Returns the indexes of the ready tasks whose nodes answer.
+def _readdressed(service: pb.ServiceEndpoints, crashes: Mapping[str, pb.CrashNotice]) -> pb.ServiceEndpoints:
+    """Returns the service with the addresses that nodes report for their own restarted tasks."""
+    changed = service
+    for index, task in enumerate(service.endpoints):
+        for restarted in crashes[task.node_id].readdressed if task.node_id in crashes else ():
+            if restarted.task_id == task.task_id:
+                changed = deepcopy(service) if changed is service else changed
+                changed.endpoints[index].ClearField("addresses")
+                changed.endpoints[index].addresses.extend(restarted.addresses)
+    return changed
+
+
+def _crashed(tasks: Sequence[pb.TaskEndpoint], crashes: Mapping[str, pb.CrashNotice]) -> dict[int, bool]:
+    """Maps the index of each task that its own node reports as crashed to whether it is starting again."""
+    return {
+        index: task.task_id in notice.starting_task_ids
+        for index, task in enumerate(tasks)
+        if (notice := crashes.get(task.node_id)) is not None
+        and task.task_id in (*notice.ended_task_ids, *notice.starting_task_ids)
+        and is_probed(task)
+    }
+
+
+def _ready(
+    tasks: Sequence[pb.TaskEndpoint], silences: Sequence[Silence], candidates: Sequence[int]
+) -> list[int]:
+    """Returns those of the candidate indexes whose tasks are ready, and whose nodes answer.
 
     Stalled tasks count too if they outnumber the others. That is overload, which fewer replicas would worsen.
     """
     answering = [
         index
-        for index, task in enumerate(tasks)
-        if silences[index] < Silence.SHORT and (_is_serving(task) or task.absence == pb.ABSENCE_MAY_SERVE)
+        for index in candidates
+        if silences[index] < Silence.SHORT
+        and (_is_serving(tasks[index]) or tasks[index].absence == pb.ABSENCE_MAY_SERVE)
     ]
     ready = [index for index in answering if tasks[index].readiness == pb.READINESS_READY]
     stalled = [index for index in answering if tasks[index].readiness == pb.READINESS_STALLED]

@@ -34,6 +34,7 @@ from pathlib import Path
 import structlog
 
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.networks import NOTICE_PORT
 from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
 from swarmlet.network.ingress.nftables import DnatBesideIpvs
@@ -202,6 +203,7 @@ def _inner_rules(node_address: IPv4Address | None, segment_bytes_max: int) -> di
         "filter INPUT": Rules(
             f"-i {INGRESS_INSIDE} -m conntrack --ctstate NEW",
             [
+                f"-p tcp -m tcp --dport {NOTICE_PORT} -j RETURN",
                 "-p tcp -j REJECT --reject-with tcp-reset",
                 "! -p icmp -j REJECT --reject-with icmp-port-unreachable",
             ],

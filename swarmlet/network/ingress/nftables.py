@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from ipaddress import IPv4Address
 
+from swarmlet.api.networks import NOTICE_PORT
 from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, LINK_INSIDE
 from swarmlet.network.ingress.policy_routing import NftablesReturns, self_test
@@ -49,6 +50,8 @@ def ingress_rules(link: str, interface: str, node_address: IPv4Address | None, s
         "add chain ip TABLE refuse { type filter hook input priority 0; }",
         # Except the answers to the daemon's own sockets here, which serve IPv6 clients.
         f'add rule ip TABLE refuse iifname "{interface}" ct direction reply accept',
+        # And other nodes' notices of crashed tasks.
+        f'add rule ip TABLE refuse iifname "{interface}" tcp dport {NOTICE_PORT} accept',
         # Other nodes answer our TCP probes with these.
         "add rule ip TABLE refuse tcp flags & rst == rst accept",
         'add rule ip TABLE refuse iifname != "lo" meta l4proto tcp reject with tcp reset',

@@ -12,6 +12,7 @@ import ipaddress
 import itertools
 import os
 import random
+import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from swarmlet.agent.leader_absence import ELECTION_SECONDS
 from swarmlet.agent.task_store import BOOT_ID, TableFile
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
@@ -57,8 +59,6 @@ DNS_FALLBACK_SECONDS = 10.0
 The predecessor's may redirect queries to itself while this daemon starts. By the first check, the plane has
 undone that.
 """
-ELECTION_SECONDS = 1.0
-"""Most elections are over after this time without a session."""
 
 _ENDPOINTS = "endpoints"
 
@@ -257,6 +257,15 @@ class NodeNetwork:
             connections = (listens_or_refuses(target.address, target.port) for target in ports.values())
             reachable.update(zip(map(NodePath, ports), await asyncio.gather(*connections), strict=True))
         return reachable
+
+    async def ingress_socket(self, node_id: str) -> tuple[socket.socket, str]:
+        """Returns a non-blocking TCP socket on the ingress network, and that node's address there.
+
+        Raises SwarmletError if either node is not on that network, and OSError.
+        """
+        if self._plane is None:
+            raise FailedPrecondition(self.without_overlays)
+        return await self._plane.ingress_socket(node_id)
 
     async def guests(self) -> Sequence[pb.Guest]:
         """Returns this node's standalone containers: those on cluster networks without a task."""

@@ -6,10 +6,11 @@ The orchestrator acts on `SlotTasks`. Previews, waiting commands, `status` and t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 from functools import cached_property
+from itertools import chain
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import (
@@ -28,6 +29,7 @@ from swarmlet.api.taskstate import (
     is_terminal,
     ready_since,
 )
+from swarmlet.rules.tasks.restart_policy import crash_times, has_attempts_left, restarts_on_exit
 from swarmlet.rules.tasks.stop_settings import grace_period_ns
 
 _OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
@@ -354,23 +356,19 @@ def may_follow(ended: pb.Task, slot: Sequence[pb.Task]) -> bool:
         return ended.status.ended_after_probe
     if not ended_by_itself(ended):
         return True
-    if policy.condition == pb.RESTART_CONDITION_ON_FAILURE and ended.status.state == pb.TASK_STATE_COMPLETE:
+    if not restarts_on_exit(policy, has_succeeded=ended.status.state == pb.TASK_STATE_COMPLETE):
         return False
-    is_limited = policy.max_attempts and is_attempt(ended)
-    return not is_limited or _attempts_before(ended, slot) < policy.max_attempts
+    attempts = chain(earlier_attempts(ended, slot), crash_times(ended))
+    return not is_attempt(ended) or has_attempts_left(policy, attempts, ended_at(ended))
 
 
-def _attempts_before(ended: pb.Task, slot: Sequence[pb.Task]) -> int:
-    """How often a task of this revision has been started again in the slot, within the policy's window."""
-    window_ns = ended.spec.restart_policy.window_ns
-    since = ended_at(ended) - timedelta(microseconds=window_ns / 1000) if window_ns else None
-    return sum(
-        task.spec_version == ended.spec_version
-        and is_attempt(task)
-        and age_order(task) < age_order(ended)
-        and (since is None or ended_at(task) > since)
-        for task in slot
-    )
+def earlier_attempts(task: pb.Task, slot: Iterable[pb.Task]) -> Iterator[datetime]:
+    """Yields when the slot's earlier tasks of this revision ended in a way that counts as an attempt."""
+    for other in slot:
+        if other.spec_version == task.spec_version and age_order(other) < age_order(task):
+            yield from () if other.started_without else crash_times(other)
+            if is_attempt(other):
+                yield ended_at(other)
 
 
 def grace_of(task: pb.Task) -> float:

@@ -62,6 +62,7 @@ from swarmlet.runtime.docker.volumes.unnamed_volumes import (
     inside_project_files,
     reported,
     with_inherited,
+    with_same_volumes,
     written_names,
 )
 from swarmlet.runtime.early_checks import EarlyCheck
@@ -153,6 +154,7 @@ class DockerController(Controller):
                     self._is_replaceable &= container.gone.is_set()
                     self._runtime.networks.use(self._task)
                     return
+                self._refuse_unfinished_restart()
         with engine_errors(TaskRejected):
             async with self._start_permit():
                 endpoints = await self._runtime.networks.endpoints(self._task)
@@ -341,6 +343,35 @@ class DockerController(Controller):
                 # The container has ended, but a user may have started it again.
                 await self._runtime.force_stop(ended_container)
 
+    async def reset(self) -> None:
+        ended = await self._require_container()
+        if ended.gone.is_set():
+            raise TaskFailed("task: its container was removed")
+        self._forget_run()
+        with self._waiting_for("the Docker Engine to create its container"), engine_errors(TaskFailed):
+            async with self._start_permit():
+                await self._run_shielded(self._replace_container(ended))
+
+    async def _replace_container(self, ended: Container) -> None:
+        """Replaces the ended container by a new one with the same configuration, image and volumes.
+
+        The engine's copy of the configuration also serves a daemon that has never had the task's secrets.
+        """
+        runtime, inspected = self._runtime, ended.inspected
+        endpoints = await runtime.networks.endpoints(self._task)
+        config = {**inspected["Config"], "HostConfig": with_same_volumes(inspected)}
+        if await runtime.engine.image_id(config["Image"]) != inspected["Image"]:
+            # Its tag has moved.
+            config["Image"] = inspected["Image"]
+        # The first network's addresses are the only part of the request that the engine keeps elsewhere.
+        config = on_networks(config, endpoints) | {"HostConfig": config["HostConfig"]}
+        with runtime.cleanup.using(self._task.spec.container_spec.image):
+            await runtime.remove_container(self._task.id, keep_volumes=True)
+            container = await self._create_as_is(config)
+        await runtime.inspect(container)
+        if len(endpoints) > 1:
+            await runtime.networks.connect(container.id, endpoints)
+
     async def release(self) -> None:
         self._resources = replace(self._resources, secrets={}, configs={})
         container = self._runtime.container(self._task.id)
@@ -382,11 +413,14 @@ class DockerController(Controller):
         if container is None:
             return None
         is_template = "{{" in self._task.spec.container_spec.hostname
+        is_inherited = self._task.status.HasField("restarts_in_place")
         volumes = reported(self._task, container.inspected, self._seeded, self._written)
         return pb.ContainerStatus(
             container_id=container.id,
             pid=container.pid,
-            hostname=container.inspected.get("Config", {}).get("Hostname") if is_template else "",
+            hostname=container.inspected.get("Config", {}).get("Hostname")
+            if is_template or is_inherited
+            else "",
             image_fingerprint=self._image_fingerprint,
             exit_code=container.exit_code or 0,
             unnamed_volumes=volumes.unnamed_volumes,
@@ -537,6 +571,9 @@ class DockerController(Controller):
     async def _create_on_engine(self, config: Json) -> Container:
         config = await self._runtime.log_limit.applied_to(config)
         config["HostConfig"] |= await self._runtime.memory_settings(self._task)
+        return await self._create_as_is(config)
+
+    async def _create_as_is(self, config: Json) -> Container:
         while not (container_id := await self._create_or_adopt(config)):
             await self._pause(_RESERVED_NAME_POLL_SECONDS)
         container = self._runtime.keep(self._task.id, container_id)

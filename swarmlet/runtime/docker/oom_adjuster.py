@@ -51,7 +51,8 @@ class OomAdjuster:
     async def add(self, task: pb.Task, container_id: str, inspected: Mapping[str, Any]) -> None:
         """Adjusts a running container from now on, unless its task has an adjustment of its own."""
         pid = inspected.get("State", {}).get("Pid")
-        if not pid or task.id in self._entries or task.spec.container_spec.oom_score_adj:
+        is_known = task.id in self._entries and self._entries[task.id].container_id == container_id
+        if not pid or is_known or task.spec.container_spec.oom_score_adj:
             return
         # The engine merges the image's volumes into the container's configuration.
         has_volumes = bool((inspected.get("Config") or {}).get("Volumes"))

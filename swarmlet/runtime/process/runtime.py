@@ -294,6 +294,19 @@ class ProcessRuntime:
         for by_task in (self._programs, self._records, self._clocks):
             by_task.pop(task_id, None)
 
+    async def forget_run(self, task_id: str) -> None:
+        """Removes the ended program's state and working directory. Its address, files and logs stay."""
+        directory = self.directory_of(task_id)
+
+        def remove() -> None:
+            for name in ("supervisor", "program", "exit", "healthy"):
+                (directory / name).unlink(missing_ok=True)
+            remove_tree(directory / "work")
+            self.cgroups.remove(task_id)
+
+        await self.in_thread(remove)
+        self._programs.pop(task_id, None)
+
     async def in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self.executor, function)
 
@@ -338,8 +351,21 @@ class ProcessController(Controller):
 
     async def prepare(self) -> None:
         if self._runtime.program(self._task.id) is None:
-            plan, hostname = await self._ensure_plan(), self._resources.node_hostname
-            self._plan = await self._runtime.in_thread(lambda: startable(plan, hostname))
+            self._refuse_unfinished_restart()
+            await self._plan_start()
+
+    async def _plan_start(self) -> None:
+        plan, hostname = await self._ensure_plan(), self._resources.node_hostname
+        self._plan = await self._runtime.in_thread(lambda: startable(plan, hostname))
+
+    async def reset(self) -> None:
+        self._forget_run()
+        self._plan = self._launching = self._checking = None
+        try:
+            await run_to_completion(self._runtime.forget_run(self._task.id))
+        except OSError as error:
+            raise TaskFailed(f"cannot restart the task on node {self._runtime.hostname}: {error}") from error
+        await self._plan_start()
 
     async def start(self) -> None:
         program = self._runtime.program(self._task.id)

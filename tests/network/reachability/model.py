@@ -10,6 +10,8 @@ from typing import NamedTuple
 SERVER_PORTS = (7000, 7001, 7002)
 """Every task listens on these, over TCP and UDP. No spec publishes the last."""
 MANAGER_PORTS = (2377, 2378, 7946)
+NOTICE_PORT = 2379
+"""A node without a leader listens there, at its address in `INGRESS`. No task or host may reach it."""
 RELAY_PORTS = range(23000, 24000)
 INGRESS = ip_network("10.255.0.0/16")
 MESH_ADDRESS = ip_address("169.254.74.2")

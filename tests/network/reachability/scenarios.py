@@ -2,7 +2,7 @@
 
 from ipaddress import ip_network
 
-from tests.network.reachability.model import Network, Port, Service
+from tests.network.reachability.model import NOTICE_PORT, Network, Port, Service
 from tests.network.reachability.table_lab import MANAGER, PROCESS_NODE, WORKER
 
 BOTH = (MANAGER, WORKER)
@@ -104,6 +104,10 @@ def removing_the_rule(lab):
 
 def stopping_the_managers_daemon(lab):
     lab.stop_daemon(MANAGER)
+    lab.commands.until(
+        lambda: any(port == NOTICE_PORT for *_, port in lab.survey().listeners[WORKER]),
+        "the worker listens for notices of crashed tasks",
+    )
 
 
 def stopping_the_workers_daemon(lab):

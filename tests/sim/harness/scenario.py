@@ -41,9 +41,9 @@ class Scenario:
         await self.until(lambda: len(self.running(service_id)) == spec.mode.replicated.replicas)
         return service_id
 
-    async def begin_service(self, spec: pb.ServiceSpec) -> str:
-        """Creates a service or job, and returns its id without waiting for tasks."""
-        service_id: str = await run_in(self._people, lambda: self._user.create(spec))
+    async def begin_service(self, spec: pb.ServiceSpec, **options: bool) -> str:
+        """Creates a service or job, and returns its id without waiting for tasks. See `User.create`."""
+        service_id: str = await run_in(self._people, lambda: self._user.create(spec, **options))
         return service_id
 
     async def update(self, service_id: str, **changes: Any) -> None:

@@ -30,6 +30,7 @@ QUICK_SEEDS = [
     ("cluster", "9-9"),
     ("placement", "127-127"),
     ("gaps", "0-0"),
+    ("leaderless", "0-2"),
     ("operator", "0-0"),
     ("history", "0-5"),
     ("spread", "7-9"),

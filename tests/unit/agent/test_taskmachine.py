@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from swarmlet.agent.leader_absence import LeaderAbsence
 from swarmlet.agent.taskmachine import LOST_MESSAGE, TaskMachine
 from swarmlet.api import pb
 from swarmlet.https.agent.routers import Routers
@@ -43,6 +44,7 @@ class Node:
         self.runtime = SimulatedRuntime("h", start_seconds=0, behaviour=lambda _: Behaviour(**behaviour))
         self.controller = SimulatedController(self.runtime, self.task)
         self.network = NoProxy()
+        self.absence = LeaderAbsence()
         self.has_session = asyncio.Event()
         if has_session:
             self.has_session.set()
@@ -62,6 +64,7 @@ class Node:
             running=self._running,
             start_wait_reason=Routers().wait_reason(self.task),
             has_session=self.has_session,
+            absence=self.absence,
             hostname="host1",
         )
 

@@ -76,3 +76,16 @@ def test_a_task_that_is_not_ready_keeps_its_connections_and_its_names():
         ["t1"],
     ]
     assert len(network.named.tasks) == 2
+
+
+def test_a_node_is_believed_only_about_its_own_crashed_or_readdressed_tasks():
+    service = service_with(READY, READY, READY)
+    new_address = pb.EndpointAddress(target_port=80, address="elsewhere", port=80)
+    crashes = {"node0": pb.CrashNotice(ended_task_ids=["t0", "t1"]), "node2": pb.CrashNotice()}
+    for task_id in ("t1", "t2"):
+        crashes["node2"].readdressed.add(task_id=task_id, addresses=[new_address])
+
+    (route,) = routes_of(judge({}, {}, service, crashes).service).values()
+
+    assert [backend.host for backend in route.active] == ["node1", "elsewhere"]
+    assert service == service_with(READY, READY, READY)

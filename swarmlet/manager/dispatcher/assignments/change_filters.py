@@ -11,8 +11,8 @@ from swarmlet.store.watch import ObjectChange
 
 
 def concerns_agents(change: ObjectChange) -> bool:
-    """Whether the changed object is a task, service, node, network, cluster, certificate or secret."""
-    kinds = (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster, pb.Certificate, pb.Secret)
+    """Whether the changed object is of a kind on which assignments depend."""
+    kinds = (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster, pb.Certificate, pb.Secret, pb.VolumeClaim)
     return isinstance(change.current, kinds)
 
 

@@ -224,8 +224,8 @@ def _hostname_of(view: Tables, task: pb.Task) -> str:
     described = node.description if node is not None else pb.NodeDescription()
     if not text and described.engine.runtime == networks.ATTACHED_RUNTIME:
         has_peers = any(not attachment.network.spec.ingress for attachment in _on_overlays(task))
-        # The engine calls the container by its short id.
-        return _started_container(task)[:12] if has_peers else ""
+        # The engine calls the container by its short id, and a restart in place keeps that name.
+        return (container.hostname or _started_container(task))[:12] if has_peers else ""
     if "{{" not in text:
         return text
     if container.hostname or len(text) > _HOSTNAME_TEMPLATE_MAX:

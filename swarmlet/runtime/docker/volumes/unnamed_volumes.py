@@ -149,6 +149,10 @@ class UnnamedVolumes:
         await self._engine.call_unless_done(
             APIClient.remove_container, container_id, force=True, v=not (keeps_any or keep_volumes)
         )
+        if not keeps_any and not keep_volumes:
+            # The engine leaves those that a restart in place has passed on.
+            for name in is_kept.keys() & _bound_names(container):
+                await self._remove(name)
         if keeps_any and not keep_volumes:
             records = await asyncio.to_thread(_kept_records, await self._engine.call_long(APIClient.volumes))
             for name in (name for name in is_kept if not is_kept[name]):
@@ -297,6 +301,31 @@ def with_inherited(mounts: list[Json], task: pb.Task) -> list[Json]:
         mount = by_target.get(volume.target, {"Type": "volume", "Target": volume.target})
         by_target[volume.target] = {**mount, "Source": volume.name}
     return list(by_target.values())
+
+
+def with_same_volumes(container: Mapping[str, Any]) -> Json:
+    """Returns the container's HostConfig for a successor that gets the same unnamed volumes.
+
+    They become `Binds`: a volume that `Mounts` names would no longer count as unnamed.
+    """
+    host = container["HostConfig"]
+    requested = host.get("Mounts") or ()
+    named = {mount.get("Source") for mount in requested} | _bound_names(container)
+    unnamed = {
+        mount["Destination"]: f"{mount['Name']}:{mount['Destination']}:{'rw' if mount['RW'] else 'ro'},nocopy"
+        for mount in container.get("Mounts") or ()
+        if mount["Type"] == "volume" and mount["Name"] not in named
+    }
+    return {
+        **host,
+        "Mounts": [mount for mount in requested if posixpath.normpath(mount["Target"]) not in unnamed],
+        "Binds": [*(host.get("Binds") or ()), *unnamed.values()],
+    }
+
+
+def _bound_names(container: Mapping[str, Any]) -> set[str]:
+    """Returns the sources in the container's `Binds`."""
+    return {bind.partition(":")[0] for bind in container.get("HostConfig", {}).get("Binds") or ()}
 
 
 def _mounts(container: Mapping[str, Any], inherited: Iterable[str] = ()) -> Iterator[Json]:

@@ -54,6 +54,7 @@ class TaskChecker:
         """Like `_on_node`, only of tasks that have not ended."""
         self._changed: list[tuple[pb.Task, pb.Task]] = []
         self._migrations: set[str] = set()
+        self._ever_claimed: set[str] = set()
         self._overruled: set[str] = set()
         """The volumes whose claim has changed its node, or has ended."""
         self._replacements: defaultdict[str, dict[str, _Replacement]] = defaultdict(dict)
@@ -92,6 +93,8 @@ class TaskChecker:
                     self._may_start_first.add(service.id)
             case pb.Service() as service, None:
                 del self._services[service.id]
+            case None, pb.VolumeClaim() as claim:
+                self._ever_claimed.add(claim.spec.name)
             case pb.VolumeClaim() as claim, _ if (
                 not isinstance(new, pb.VolumeClaim) or new.spec != claim.spec
             ):
@@ -118,19 +121,23 @@ class TaskChecker:
             self.check_update(service, old, new)
 
     def task_started(self, engine: Engine, task: pb.Task) -> None:
-        beside = [other for other in _running(engine) if other.id != task.id]
-        node = self._nodes.get(engine.host)
-        if node is None or task.one_off:
+        if engine.host not in self._nodes or task.one_off:
             return
-        for what in facts.shortages(node, [task, *beside]):
-            self._violation(f"{name_of(task)} has started on {engine.host}, which lacks {what} for it")
-        self.check_one_writer(task, beside)
+        self.check_beside_local_tasks(engine, task)
         if self._must_not_run_twice(task):
             for other in (running for engine in self._engines() for running in _running(engine)):
                 if other.id != task.id and not other.one_off and slot_of(other) == slot_of(task):
                     self.check_may_run_beside(task, other)
 
     # ---- where tasks run
+
+    def check_beside_local_tasks(self, engine: Engine, task: pb.Task) -> None:
+        """A task that starts has room on its node, and is the only writer of its data there."""
+        beside = [other for other in _running(engine) if other.id != task.id]
+        node = self._nodes.get(engine.host)
+        for what in facts.shortages(node, [task, *beside]) if node is not None else ():
+            self._violation(f"{name_of(task)} has started on {engine.host}, which lacks {what} for it")
+        self.check_one_writer(task, beside)
 
     def check_node_has_room(self, node: pb.Node, task: pb.Task) -> None:
         """A task has its reservations and host ports from when it is let run until it has ended."""
@@ -219,6 +226,18 @@ class TaskChecker:
                 self._violation(f"a volume has two writers ({name_of(task)}, {name_of(other)})")
             if slot_of(other) == slot_of(task) and facts.database_paths(task) & facts.database_paths(other):
                 self._violation(f"a database is opened twice ({name_of(task)}, {name_of(other)})")
+
+    def check_may_restart_in_place(self, task: pb.Task) -> None:
+        """Neither work that is to run once nor an unpinned single writer is ever restarted in place."""
+        is_once = task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
+        is_migration = task.service_id in self._migrations and (
+            task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
+        )
+        if task.one_off or task.HasField("job_iteration") or is_once or is_migration:
+            self._violation(f"{name_of(task)} was restarted in place, although it is to run once")
+        volumes = facts.written_volumes(task)
+        if task.slot and task.spec.placement.single_writer and volumes and not volumes & self._ever_claimed:
+            self._violation(f"{name_of(task)} was restarted in place, although it is an unpinned writer")
 
     def check_may_run_beside(self, task: pb.Task, other: pb.Task) -> None:
         """Checks that `task` may start while `other`, a task of the same slot, still runs."""

@@ -25,6 +25,7 @@ from tests.sim.harness.runs.cluster_runs import ClusterRun
 from tests.sim.harness.runs.cluster_schedule import cluster_schedule
 from tests.sim.harness.runs.data_runs import DataRun, data_schedule
 from tests.sim.harness.runs.history_runs import HistoryRun, history_schedule
+from tests.sim.harness.runs.leaderless_runs import leaderless_schedule, play_leaderless
 from tests.sim.harness.runs.operator_runs import OperatorRun
 from tests.sim.harness.runs.operator_schedule import operator_schedule
 from tests.sim.harness.runs.partition_runs import gap_schedule, play_gaps
@@ -47,6 +48,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "release": release_schedule,
     "bad-releases": bad_release_schedule,
     "gaps": gap_schedule,
+    "leaderless": leaderless_schedule,
     "transactions": transaction_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
@@ -92,6 +94,7 @@ def play(schedule: Schedule) -> Outcome:
             "release": _play_budget,
             "bad-releases": _play_budget,
             "gaps": _play_gaps,
+            "leaderless": _play_gaps,
             "transactions": lambda played: Outcome(played.kind, played.seed, play_transactions(played)),
             "operator": _play_operator,
             "project": _play_operator,
@@ -131,7 +134,8 @@ def _play_cluster(schedule: Schedule) -> Outcome:
 
 
 def _play_gaps(schedule: Schedule) -> Outcome:
-    checker = run_virtually(lambda: play_gaps(schedule)).invariants
+    player = play_leaderless if schedule.kind == "leaderless" else play_gaps
+    checker = run_virtually(lambda: player(schedule)).invariants
     return Outcome(
         schedule.kind,
         schedule.seed,

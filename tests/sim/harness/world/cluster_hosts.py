@@ -50,7 +50,7 @@ from tests.sim.harness.world.disks import Disk, DiskFiles
 from tests.sim.harness.world.engine import Engine, RecordingProxy
 from tests.sim.harness.world.leaderships import report_elections
 from tests.sim.harness.world.network import Network
-from tests.sim.harness.world.overlay_paths import OverlayPaths
+from tests.sim.harness.world.overlay_paths import OverlayPaths, SimulatedChannel
 from tests.sim.harness.world.processes import Process
 from tests.sim.harness.world.raft_links import RaftLinks
 from tests.sim.harness.world.registry import Registry
@@ -168,6 +168,7 @@ class Daemon:
             probe_paths=partial(self.ground.overlay_paths.probe, host.name)
             if self.ground.probes_paths
             else None,
+            notice_channel=SimulatedChannel(self.ground.overlay_paths, self.process),
         )
         host.engine.changed = self.agent.describe_again
         try:

@@ -62,6 +62,9 @@ class EngineObserver(Protocol):
 
     def task_stopping(self, host: str, task_id: str) -> None: ...
 
+    def task_reset(self, host: str, task_id: str) -> None:
+        """The ended task has got a new container, for a restart in place."""
+
 
 class Engine(SimulatedRuntime):
     """The engine of one host. Made on the world's loop."""
@@ -199,6 +202,10 @@ class Engine(SimulatedRuntime):
     def on_stopping(self, task_id: str) -> None:
         self._observer.task_stopping(self.host, task_id)
 
+    def on_reset(self, task_id: str) -> None:
+        self.stale.discard(task_id)
+        self._observer.task_reset(self.host, task_id)
+
     def _behaviour_of(self, task: pb.Task) -> Behaviour:
         behaviour = self._behaviour_of_image(task)
         if task.one_off and behaviour.run_seconds is None:
@@ -279,6 +286,11 @@ class _Controller(SimulatedController):
     async def terminate(self) -> None:
         await self._answered()
         await super().terminate()
+
+    async def reset(self) -> None:
+        await self._answered()
+        await super().reset()
+        self._engine.on_reset(self._spec.id)
 
     async def remove(self) -> None:
         await self._answered()

@@ -7,6 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator import restart
 from swarmlet.rules.tasks import slot_tasks
+from swarmlet.rules.tasks.restart_policy import delay_before
 from tests.builders import NOW
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.slot_state import task
@@ -35,7 +36,7 @@ def test_the_delay_doubles_from_the_second_restart_up_to_the_max_delay(delay, lo
         delay_ns=None if delay is None else delay * SECOND, max_delay_ns=longest * SECOND
     )
 
-    delays = [restart.delay_before(restarts, policy) for restarts in (0, 1, 2, 3, 4, 10**12)]
+    delays = [delay_before(restarts, policy) for restarts in (0, 1, 2, 3, 4, 10**12)]
 
     assert delays == [timedelta(seconds=seconds) for seconds in expected]
 

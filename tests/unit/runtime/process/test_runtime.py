@@ -730,3 +730,32 @@ async def test_an_unhealthy_task_reports_the_output_of_its_health_check(daemon: 
 
     with pytest.raises(TaskFailed, match=r"^task: unhealthy: no route \(.* raise --health-start-period"):
         await started(daemon(), make_task("t1", "sleep", "612", healthcheck=check))
+
+
+async def test_a_reset_task_runs_again_at_its_address_in_an_empty_directory(daemon: Daemon) -> None:
+    task = make_task("t1", "sh", "-c", "echo run; ls; touch left; exit 3")
+    task.endpoint.ports.add(target_port=80)
+    controller = await started(daemon(), task)
+    addresses = controller.endpoint_addresses()
+    with pytest.raises(TaskFailed):
+        await controller.wait()
+    await controller.shutdown()
+
+    await controller.reset()
+    await controller.start()
+
+    with pytest.raises(TaskFailed, match=r"exit \(3\)"):
+        await controller.wait()
+    assert (await output_of(controller)).split() == ["run", "run"]
+    assert controller.endpoint_addresses() == addresses
+
+
+async def test_a_new_daemon_does_not_finish_a_restart_in_place(daemon: Daemon) -> None:
+    task = make_task("t1", "true")
+    controller = await started(daemon(), task)
+    await controller.wait()
+    await controller.reset()
+    task.status.state = pb.TASK_STATE_RUNNING
+
+    with pytest.raises(TaskInterrupted):
+        await daemon().controller(task, RESOURCES, no_progress).prepare()
