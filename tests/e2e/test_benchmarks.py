@@ -33,7 +33,7 @@ def test_raft_snapshots_cause_no_leader_election(tmp_path: Path) -> None:
 
 def test_a_benchmark_lists_missing_comparison_tools_and_measures_the_rest(tmp_path: Path) -> None:
     found = tmp_path / "figures.json"
-    command = [sys.executable, "-m", "benchmarks.commands", "--rounds", "1", "--json", str(found)]
+    command = [sys.executable, "-m", "benchmarks.start_time", "--rounds", "1", "--json", str(found)]
     sleep = shutil.which("sleep")
     assert sleep is not None
     (tmp_path / "sleep").symlink_to(sleep)
