@@ -118,6 +118,8 @@ class Agent:
         self._worker = Worker(
             runtime=runtime, network=network, journal=journal, reporter=self._reporter, hooks=hooks, now=now
         )
+        self.machines = self._worker.machines
+        self.read_logs = LogPublisher(node_id, link, self._worker, runtime).reading
         self._pipe_output = pipe_output
         self._readiness = Readiness(runtime, link, address=address, boot_id=boot_id)
         self.report_copy = self._readiness.report_copy

@@ -8,8 +8,8 @@ the runtime is pinged meanwhile.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import structlog
@@ -72,14 +72,23 @@ class LogPublisher:
 
     async def _publish(self, subscription: pb.LogSubscription) -> None:
         """Streams the logs of the subscription's tasks to the manager."""
+        try:
+            async with self.reading(subscription) as batches:
+                await self._link.publish_logs(batches)
+        except SwarmletError as error:
+            # The reader has gone, or the session has ended.
+            log.debug("log subscription ended", subscription=subscription.id, error=str(error))
+
+    @asynccontextmanager
+    async def reading(
+        self, subscription: pb.LogSubscription
+    ) -> AsyncGenerator[AsyncIterator[pb.LogBatch], None]:
+        """Reads the logs of the subscription's tasks within the block. It needs no session."""
         lines: _Lines = asyncio.Queue(QUEUE_LINES_MAX)
         reading = asyncio.create_task(self._read_all(subscription, lines))
         pinging = asyncio.create_task(self._report_hang(subscription.options, lines))
         try:
-            await self._link.publish_logs(_batches(subscription, lines))
-        except SwarmletError as error:
-            # The reader has gone, or the session has ended.
-            log.debug("log subscription ended", subscription=subscription.id, error=str(error))
+            yield _batches(subscription, lines)
         finally:
             await cancel(reading, pinging)
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import KIND_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
-from swarmlet.client.errors import CannotConnect, CliError, DaemonError, NotFound
+from swarmlet.client.errors import CannotConnect, CliError, DaemonError, NoMajority, NotFound
 from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SUFFIX, RESTARTING_TIMEOUT_SECONDS
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
 from swarmlet.util.backoff import Backoff
@@ -404,9 +404,12 @@ class Client:
             return DaemonError(f"no answer in time; {hint}", error.code())
         if error.code() is StatusCode.UNIMPLEMENTED:
             return DaemonError(TOO_OLD, error.code())
-        error_type = NotFound if error.code() is StatusCode.NOT_FOUND else DaemonError
+        trailers = dict(error.trailing_metadata() or ())
+        error_type = NoMajority if MAJORITY_LOST_TRAILER in trailers else DaemonError
+        if error.code() is StatusCode.NOT_FOUND:
+            error_type = NotFound
         text = error.details() or error.code().name.lower().replace("_", " ")
-        return error_type(text, error.code(), dict(error.trailing_metadata() or ()).get(KIND_TRAILER, ""))
+        return error_type(text, error.code(), trailers.get(KIND_TRAILER, ""))
 
 
 class _ControlStub(Stub):

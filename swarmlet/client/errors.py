@@ -38,6 +38,10 @@ class NotFound(DaemonError):
     """No object has the given name or id."""
 
 
+class NoMajority(DaemonError):
+    """The manager cannot reach enough others to have a leader."""
+
+
 def fail_with(errors: Sequence[str]) -> None:
     """Raises CliError with all of `errors`, when there are any."""
     if errors:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.client import contexts
-from swarmlet.client.errors import CannotConnect, CliError
+from swarmlet.client.errors import CannotConnect, CliError, NoMajority
 
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
@@ -50,6 +50,17 @@ class GlobalOptions(NamedTuple):
             )
         except CannotConnect as error:
             raise CannotConnect("\n".join(filter(None, [str(error), _context_advice(name)]))) from None
+
+    def connect_even_if_stale(self) -> Client:
+        """Like `connect`. If the managers have no majority, the client reads as with `--stale`."""
+        from swarmlet.client import pb
+
+        client = self.connect()
+        try:
+            client.get(pb.Cluster)
+        except NoMajority:
+            return self._replace(stale=True).connect()
+        return client
 
     def of_one_node(self) -> GlobalOptions:
         """Returns options that reach one fixed node, for commands that change it.

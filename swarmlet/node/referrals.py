@@ -123,7 +123,9 @@ class Referrals:
         unasked: list[tuple[str, str]] = []
         try:
             while True:
-                await self._listen_if_worker()
+                # Until then it has nothing to tell, and a manager on the same host may need the port.
+                if self.session_managers():
+                    await self._listen_if_worker()
                 if self.cut_off_seconds() < ROUND_SECONDS:
                     self.managers, unasked = (), []
                 else:

@@ -306,7 +306,11 @@ class SwarmNode:
             response.majority_lost_seconds = lost_seconds(self.manager.raft)
             response.raft_conditions.CopyFrom(self.manager.raft.conditions())
             if leader is None and not is_being_promoted:
+                from swarmlet.node.manager.own_tasks import ended_tasks_warning
+
                 response.warnings.append(self.manager.no_leader().message)
+                ended = ended_tasks_warning(self.manager.store.view, self.agent.machines())
+                response.warnings.extend(filter(None, [ended]))
             response.warnings.extend(filter(None, [self._certificate_error()]))
         else:
             response.warnings.extend(filter(None, [self.without_managers()]))
@@ -494,6 +498,7 @@ class SwarmNode:
                 just_locked=self._renewer.renew_soon,
                 identity=lambda: self.identity,
                 advertise_addr=self.membership.advertise_addr,
+                read_own_logs=self.agent.read_logs,
                 now=self._now,
                 rng=self._rng,
             )

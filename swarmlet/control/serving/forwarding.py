@@ -40,12 +40,13 @@ from swarmlet.control.interface import (
     Unary,
 )
 from swarmlet.control.serving.grpc import ConnectionLost, call, duplex, stream
-from swarmlet.control.serving.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.control.serving.quorum_errors import QuorumLost, is_certainly_lost, no_leader
 from swarmlet.store.authors import NODE
 from swarmlet.util.task_set import cancel
 
 if TYPE_CHECKING:
     from swarmlet.control.control import Control
+    from swarmlet.control.streams.logs import LogSource
     from swarmlet.raft.consensus import Consensus
 
 log = structlog.get_logger(__name__)
@@ -83,6 +84,8 @@ class ForwardingControl(ControlInterface):
     consensus: Consensus
     connect: Connect
     rng: random.Random
+    own_logs: LogSource | None = None
+    """For the tasks on this node, which need no leader."""
     options: CallOptions = field(default_factory=CallOptions)
 
     def with_options(self, options: CallOptions) -> ForwardingControl:
@@ -172,6 +175,28 @@ class ForwardingControl(ControlInterface):
             await wait_for_stopping_tasks(self.control.store, request.network_id, seconds)
         return await self._write(ControlInterface.remove_network, request)
 
+    def service_logs(self, request: pb.ServiceLogsRequest) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+        """Collects the logs on the leader. Without one, a caller who accepts that gets this node's part."""
+        from swarmlet.control.streams.logs import read_logs
+
+        if self.options.may_be_stale and self.consensus.leader is None and self.own_logs is not None:
+            return read_logs(self.control.store.view, self.own_logs, request)
+        return self._collect(ControlInterface.service_logs, request)
+
+    async def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
+        """Relays a command to the leader. Without a majority, the error names the engine's command."""
+        from swarmlet.control.streams.executions import engine_advice
+
+        try:
+            await self._await_leader()
+        except QuorumLost as error:
+            advice = engine_advice(self.control.store.view, await anext(requests, pb.ExecRequest()))
+            error.args = (f"{error.message}\n{advice}".rstrip(),)
+            raise
+        async with aclosing(self._stream_duplex(ControlInterface.exec, requests)) as outputs:
+            async for output in outputs:
+                yield output
+
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         return pb.ReadIndexResponse(index=await self._agreed_index(self._deadline()))
 
@@ -179,12 +204,7 @@ class ForwardingControl(ControlInterface):
         self, operation: Stream[AsyncIterator[Q], R], requests: AsyncIterator[Q]
     ) -> AsyncGenerator[R, None]:
         """Relays a bidirectional stream to the leader. Never retries: a command must not start twice."""
-        deadline = self._deadline()
-        change_count = 0
-        while (leader := self.consensus.leader) is None or (
-            leader.node_id == self.consensus.node_id and not self.consensus.is_leader
-        ):
-            change_count = await self._pause(change_count, deadline, is_uncertain=False)
+        leader = await self._await_leader()
         try:
             if self.consensus.is_leader:
                 outputs = self._own(operation)(requests)
@@ -198,6 +218,16 @@ class ForwardingControl(ControlInterface):
             raise Unavailable("the swarm's leader has just changed") from error
         except ConnectionLost as error:
             raise UnknownOutcome("the manager that relayed the command was lost") from error
+
+    async def _await_leader(self) -> pb.RaftMember:
+        """Returns the leader, once there is one that can serve calls. Raises like `_pause`."""
+        deadline = self._deadline()
+        change_count = 0
+        while (leader := self.consensus.leader) is None or (
+            leader.node_id == self.consensus.node_id and not self.consensus.is_leader
+        ):
+            change_count = await self._pause(change_count, deadline, is_uncertain=False)
+        return leader
 
     def _resolve_self(self, request: Q) -> Q:
         """Returns the request with "self" replaced by this node's id, since the leader would use its own."""

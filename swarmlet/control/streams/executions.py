@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
@@ -13,6 +14,7 @@ from swarmlet.api.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.api.tasktemplates import container_name
 from swarmlet.control.agents import AgentCaller, request_all
 from swarmlet.control.references import find_named, find_service_or_tasks, find_slot, find_task
 from swarmlet.control.validation.privileges import check_privileges
@@ -43,6 +45,28 @@ async def execute(
         raise FailedPrecondition(
             f"node {view.hostname(task.node_id)} of task {task.name}: {error}"
         ) from error
+
+
+def engine_advice(view: Tables, request: pb.ExecRequest) -> str:
+    """Says how to run the command with the engine of the task's node; empty if the task has no container."""
+    try:
+        task = running_task(view, request.reference)
+    except SwarmletError:
+        return ""
+    node, spec = view.nodes.get(task.node_id), request.spec
+    if node is None or node.description.engine.runtime != "docker":
+        return ""
+    words = ["docker", "attach"]
+    if spec.command:
+        switches = {"-d": spec.detach, "-i": spec.stdin, "-t": spec.tty, "--privileged": spec.privileged}
+        # Values of variables and arguments may be secrets, so they are left out.
+        variables = (("-e", entry.partition("=")[0]) for entry in spec.env)
+        values = [("-u", spec.user), ("-w", spec.dir), *variables]
+        words = ["docker", "exec", *(flag for flag, is_set in switches.items() if is_set)]
+        words += (word for flag, value in values if value for word in (flag, value))
+    command = shlex.join([*words, container_name(task), *spec.command[:1]])
+    rest = " ..." if spec.command[1:] else ""
+    return f"The engine needs no leader. On {view.hostname(node.id)}, run: {command}{rest}"
 
 
 async def service_stats(

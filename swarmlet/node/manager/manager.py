@@ -68,6 +68,7 @@ from swarmlet.node.manager.leader_contact import record_outages
 from swarmlet.node.manager.leaderless_log import log_leaderless
 from swarmlet.node.manager.membership import DIAL_TIMEOUT_SECONDS, MembershipReconciler, MembershipServicer
 from swarmlet.node.manager.own_certificate import sign_own
+from swarmlet.node.manager.own_tasks import OwnLogs, ReadLogs
 from swarmlet.node.role import ManagerPortTaken
 from swarmlet.node.security.autolock import KeyReconciler
 from swarmlet.node.security.copies import answers_at, check_original
@@ -108,6 +109,7 @@ class Manager:
         just_locked: Callable[[], None],
         identity: Callable[[], Identity],
         advertise_addr: str,
+        read_own_logs: ReadLogs,
         now: Callable[[], datetime],
         rng: random.Random,
     ) -> None:
@@ -171,7 +173,11 @@ class Manager:
         )
         self._to_leader: tuple[tuple[str, str, Identity], grpc.aio.Channel] | None = None
         self.control = ForwardingControl(
-            self._control, consensus=self.raft, connect=self._leader_control, rng=rng
+            self._control,
+            consensus=self.raft,
+            connect=self._leader_control,
+            rng=rng,
+            own_logs=OwnLogs(self.store, node_id, read_own_logs),
         )
         self._certificates = CertificateAuthority(
             self.store, now=now, consensus=self.raft, managers=self.manager_addresses

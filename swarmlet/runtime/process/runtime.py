@@ -538,6 +538,9 @@ class ProcessController(Controller):
             is_killed = code == 128 + signal.SIGKILL and self._runtime.cgroups.ran_out_of_memory(
                 self._task.id
             )
+            if not is_killed and self._launching is None and self._require_program().has_vanished:
+                # As when a lab's node is killed, or the container that holds the daemon.
+                raise TaskInterrupted(exit_message(code, "ended together with its node"), code)
             raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
 
     async def _state(self) -> SupervisedProgram:

@@ -178,6 +178,8 @@ class SupervisedProgram(ContainerState):
         self._directory = directory
         self._supervisor = supervisor
         self._watch: asyncio.Task[None] | None = None
+        self.has_vanished = False
+        """Whether it was gone at its adoption, and had left no exit code: its supervisor was killed too."""
 
     @property
     def pid(self) -> int:
@@ -298,6 +300,7 @@ def adopt(directory: Path, table: ProcessTable, *, same_boot: bool = True) -> Su
         return None
     adopted = SupervisedProgram(directory, _read_recorded(directory / "program"), supervisor)
     if same_boot:
+        adopted.has_vanished = not adopted.is_alive and not (directory / "exit").exists()
         adopted.watch(table)
     else:
         exit_code = _read_exit_code(directory)

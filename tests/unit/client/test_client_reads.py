@@ -56,7 +56,6 @@ def test_join_and_leave_refuse_the_stale_flag(daemon: FakeDaemon, command: tuple
 @pytest.mark.parametrize(
     ("command", "kind"),
     [
-        (("service", "logs", "web"), pb.ServiceLogsRequest),
         (("service", "exec", "web", "true"), pb.ExecRequest),
         (("service", "stats", "--no-stream"), pb.ServiceStatsRequest),
         (("system", "df"), pb.DiskUsageRequest),

@@ -108,6 +108,7 @@ async def test_referrals_pass_only_between_known_nodes_of_one_swarm(hosts):
                 return await reader.read()
         return b""
 
+    await hosts["w"].swarm._referrals._listen_if_worker()
     assert await referrals.ask(manager.identity, worker_id, address) == [hosts.address("a")]
     assert await referrals.ask(manager.identity, "another-node", address) == ()
     assert await received(referrals.client_context(manager.identity, "any"))
@@ -124,7 +125,9 @@ async def test_a_worker_whose_join_port_is_taken_works_all_the_same(hosts):
     with socket.create_server((hosts.host("w"), hosts.port + 1)):
         await hosts.form("a", "w")
 
-        assert not hosts["w"].info().warnings
+        await hosts["w"].swarm._referrals._listen_if_worker()
+
+        assert hosts["w"].swarm.is_connected and not hosts["w"].info().warnings
 
 
 @pytest.fixture

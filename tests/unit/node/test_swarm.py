@@ -78,6 +78,7 @@ async def test_a_manager_whose_ports_are_in_use_leaves_nothing_behind(
         membership=SimpleNamespace(advertise_addr=""),
         _renewer=AsyncMock(),
         _referrals=AsyncMock(),
+        agent=Mock(),
         **dict.fromkeys(parts),
     )
 

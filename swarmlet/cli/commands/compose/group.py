@@ -300,7 +300,7 @@ def logs(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None
     name = project.name()
     flags["raw"] |= flags["no_log_prefix"]
     request = pb.ServiceLogsRequest(options=log_options(flags))
-    client = options.connect()
+    client = options.connect_even_if_stale()
     services = project.services(client, name, args)
     if not services:
         raise CliError(f"nothing found in project: {name}")

@@ -62,7 +62,8 @@ def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool,
     """Execute a command in a running task of a service"""
     client = options.connect()
     spec = exec_spec(args[1 + (args[1] == "--") :], _with_tty(flags), detach=detach)
-    task_id = _running(client, args[0], flags["index"])[0]
+    # Without a majority, the daemon's refusal names the engine's command for this task.
+    task_id = _running(options.connect_even_if_stale(), args[0], flags["index"])[0]
     return Connection(client, pb.ExecRequest(reference=task_id, spec=spec)).run()
 
 

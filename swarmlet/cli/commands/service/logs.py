@@ -61,7 +61,7 @@ def service_logs(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any)
     A task is named as `service ps` does, by its slot (web.1), or by its ID.
     """
     request = pb.ServiceLogsRequest(reference=args[0], options=log_options(flags))
-    client = options.connect()
+    client = options.connect_even_if_stale()
     write_logs(client, request, flags, [_service_of(client, args[0])])
 
 
@@ -75,7 +75,7 @@ def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -
     """
     chosen = stack_filter(args[0])
     request = pb.ServiceLogsRequest(service_label=chosen.values[0], options=log_options(flags))
-    client = options.connect()
+    client = options.connect_even_if_stale()
     services = client.find(pb.Service, chosen)
     if not services:
         raise CliError(f"nothing found in stack: {args[0]}")
@@ -128,7 +128,7 @@ def write_logs(
             requested.options.CopyFrom(position.resumed())
         return requested
 
-    responses = client.stream(client.control.ServiceLogs, send_request)
+    responses = client.stream(client.control.ServiceLogs, send_request, may_be_stale=True)
 
     def lines(*, history_only: bool = False) -> Iterator[pb.LogLine]:
         nonlocal has_begun, is_incomplete

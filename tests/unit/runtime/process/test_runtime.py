@@ -418,6 +418,24 @@ async def test_a_task_from_an_earlier_boot_is_not_matched_against_current_proces
     os.kill(pid, signal.SIGKILL)
 
 
+async def test_a_task_that_was_killed_with_its_supervisor_and_its_daemon_is_interrupted(
+    daemon: Daemon,
+) -> None:
+    task = make_task("t1", "sleep", "611")
+    first = daemon()
+    pid = pid_of(await started(first, task))
+    await first.close()
+    supervisor = procfs.read_record(os.getsid(pid))
+    assert supervisor is not None
+    os.kill(supervisor.pid, signal.SIGKILL)
+    await procfs.has_ended(supervisor)
+
+    adopted = await started(daemon(), task)
+
+    with pytest.raises(TaskInterrupted, match="ended together with its node"):
+        await adopted.wait()
+
+
 async def test_reused_pid_is_never_signalled() -> None:
     mine = procfs.read_record(os.getpid())
     assert mine is not None
