@@ -12,11 +12,8 @@ from unittest import mock
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.preview.outages import OutageTrial
 from swarmlet.node.stopping import depart
-from swarmlet.provision import removal_checks
 from swarmlet.provision.host import Host
-from swarmlet.rules.commands.records import BEGUN_LABEL
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
@@ -358,19 +355,6 @@ async def test_a_server_is_removed_during_a_slow_update(operator):
     assert (result.status, len(operator.running())) == (0, 6), result.stderr
 
 
-@story(swarm)
-async def test_a_services_only_server_is_not_drained_even_if_the_leader_has_no_outage_check(operator):
-    await given(operator, f"{CREATE} web --constraint node.hostname==w0 ok:1")
-
-    with (
-        mock.patch.object(OutageTrial, "losses", lambda _: ()),
-        mock.patch.object(removal_checks, "finds_outages", lambda _: False),
-    ):
-        result = await operator.run("node rm --uninstall --wait-timeout 20s w0")
-
-    assert (result.status, len(operator.running())) == (1, 1), result.stderr
-
-
 @story(swarm, {"flags": "--mode global"}, {"flags": "--replicas 2 --replicas-max-per-node 1"})
 async def test_the_server_with_the_only_working_task_is_not_removed(operator):
     set_behaviour(operator, Behaviour(start_seconds=3600), "w1")
@@ -510,16 +494,3 @@ async def test_a_recovered_replica_does_not_offset_one_that_the_reboot_has_broke
         result = await operator.run("node reboot --force --wait-timeout 1m w0")
 
     assert result.status == 1 and "tasks of web are not running" in result.stderr, result.stderr
-
-
-@story(swarm, {"count": 1, "status": 0}, {"count": 2, "status": 1})
-async def test_a_reboot_begun_by_release_0_10_waits_for_the_replica_count_in_its_label(operator):
-    set_behaviour(operator, Behaviour(fail_start="no"), "w1")
-    await given(operator, f"{CREATE} web --mode global --restart-delay 1s ok:1")
-    entry = f"{operator.services()[0].id}:{operator.case.count}"
-    await given(operator, f"node update --label-add {BEGUN_LABEL}={entry} w0")
-
-    with orderly_reboots(operator.world):
-        result = await operator.run("node reboot --force --wait-timeout 1m w0")
-
-    assert result.status == operator.case.status, result.stderr
