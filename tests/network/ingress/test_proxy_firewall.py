@@ -29,7 +29,7 @@ from tests.network.namespace_hosts import (
     ip_batch,
     segment,
 )
-from tests.unit.node.host.test_networks import a_network
+from tests.unit.node.host.node_networks import a_network
 
 pytestmark = [
     pytest.mark.root,

@@ -9,7 +9,7 @@ from swarmlet.rules.data.project_files import fingerprint
 from swarmlet.runtime import folder_files
 from swarmlet.runtime.folder_files import Folder
 from tests.unit.compose.up.temporary_projects import write
-from tests.unit.runtime.test_folder_files import volume
+from tests.unit.runtime.folders import volume
 
 __all__ = ["volume"]
 

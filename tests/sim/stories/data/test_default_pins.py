@@ -14,39 +14,12 @@ from tests.sim.harness.data_histories.swarm import YEARLY, with_backups
 from tests.sim.harness.operators.member_operator import SHARE, on_workers
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.releases import run
+from tests.sim.stories.data.lost_nodes import drain_for_a_while, hosts_of, lose_power, switch_on
 
 CREATE = "service create --no-resolve-image"
 DATA = "--mount source=data,target=/var/lib/postgresql/data"
 POSTGRES = {"image": "postgres:17", "volumes": ["data:/var/lib/postgresql/data"]}
 READER = "--mount source=data,target=/source,readonly"
-
-
-def hosts_of(operator, name):
-    """Returns the hosts whose engines run a task of the service."""
-    engines = {hostname: host.engine for hostname, host in operator.world.hosts.items()}
-    return sorted(
-        hostname
-        for hostname, engine in engines.items()
-        for task_id in engine.running_task_ids()
-        if engine.known[task_id].service_name == name
-    )
-
-
-async def lose_power(operator, host):
-    operator.world.crash(host, power=True)
-    await asyncio.sleep(400)
-
-
-async def switch_on(operator, host):
-    operator.world.start(host)
-    await asyncio.sleep(30)
-
-
-async def drain_for_a_while(operator, host):
-    await run(operator, f"node update --availability drain {host}")
-    await asyncio.sleep(400)
-    await run(operator, f"node update --availability active {host}")
-    await asyncio.sleep(15)
 
 
 @asynccontextmanager

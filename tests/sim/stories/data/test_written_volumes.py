@@ -14,7 +14,7 @@ from tests.sim.harness.operators import member_operator
 from tests.sim.harness.story import story
 from tests.sim.harness.world.volumes import Copy
 from tests.sim.stories.compose.releases import compose, engines, run
-from tests.sim.stories.data.test_default_pins import drain_for_a_while, hosts_of, lose_power, switch_on
+from tests.sim.stories.data.lost_nodes import drain_for_a_while, hosts_of, lose_power, switch_on
 from tests.simulated import SimulatedController
 
 TARGET = "/data"

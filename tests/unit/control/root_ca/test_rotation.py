@@ -11,6 +11,7 @@ import pytest
 from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca.identity import new_key_and_csr
 from swarmlet.ca.root import RootCA, split_certificates
 from swarmlet.ca.tokens import parse
@@ -204,7 +205,9 @@ async def test_joiners_during_a_rotation_get_both_roots_and_a_certificate_of_the
 
     async def issuers() -> list[int]:
         request = pb.IssueCertificateRequest(
-            token=stored(fixture).join_tokens.worker, csr_pem=new_key_and_csr()[1]
+            token=stored(fixture).join_tokens.worker,
+            csr_pem=new_key_and_csr()[1],
+            feature_level=FEATURE_LEVEL,
         )
         response = await authority.issue(request, "10.0.0.2")
         assert len(split_certificates(response.trusted_roots_pem)) == 2

@@ -12,12 +12,11 @@ import pytest
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.dns_fallback import DnsFallback
-from swarmlet.node.host.networks import NodeNetwork, require_balancer
+from swarmlet.node.host.networks import require_balancer
 from swarmlet.node.process.openfiles import OPEN_FILES
 from tests.freeport import free_port
-from tests.simulated import SimulatedRuntime
 from tests.unit.network.servers import HOST, Server, a_table, eventually, get
+from tests.unit.node.host.node_networks import a_network
 
 
 def is_open(port: int) -> bool:
@@ -34,19 +33,6 @@ async def test_a_balancer_that_cannot_work_is_refused(runtime, user, reason, tmp
 
     with pytest.raises(FailedPrecondition, match=f"cannot use --balancer ipvs: {reason}"):
         await require_balancer(DaemonConfig(tmp_path, tmp_path / "socket", runtime=runtime, balancer="ipvs"))
-
-
-def a_network(directory: Path) -> NodeNetwork:
-    return NodeNetwork(
-        runtime=SimulatedRuntime("here"),
-        node_id="here",
-        listen_address=HOST,
-        node_address=HOST,
-        state=directory / "attachments.json",
-        remembered=lambda: None,
-        dns_fallback=DnsFallback(directory / "attachments.json", directory / "endpoints"),
-        standalone_changed=lambda: None,
-    )
 
 
 async def test_a_worker_without_an_engine_may_have_thousands_of_connections_too(

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, PermissionDenied, SwarmletError, Unauthenticated
+from swarmlet.api.errors import FailedPrecondition, PermissionDenied, SwarmletError
 from swarmlet.ca.identity import Identity
 from swarmlet.control.membership.certificates import CertificateAuthority
 from swarmlet.node.connection_warnings import certificate_remedy
@@ -173,18 +173,12 @@ def test_no_remedy_is_suggested_for_a_valid_certificate() -> None:
     assert certificate_remedy(cluster.manager(), cluster.now) == ""
 
 
-@pytest.mark.parametrize(
-    ("refusal", "reason"),
-    [
-        (PermissionDenied("it was away for too long"), "it was away for too long"),
-        # As a leader of 0.6 answers.
-        (Unauthenticated("invalid join token"), "upgrade it"),
-    ],
-)
-async def test_a_node_whose_renewal_is_refused_gets_the_reason(refusal: Exception, reason: str) -> None:
+async def test_a_node_whose_renewal_is_refused_gets_the_reason() -> None:
+    reason = "it was away for too long"
+
     async def refuse(request: pb.IssueCertificateRequest, _peer: str) -> pb.IssueCertificateResponse:
         assert not request.token
-        raise refusal
+        raise PermissionDenied(reason)
 
     old = CLUSTER.identity("n1", WORKER, signed_ago=timedelta(days=100))
     async with bootstrap(refuse) as port:
