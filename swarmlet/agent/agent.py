@@ -155,11 +155,12 @@ class Agent:
         """
         self._running = asyncio.current_task()
         self.cut_off_since = asyncio.get_running_loop().time()
-        self._worker.absence.begin()
+        self._worker.absence.presume()
         background = TaskSet()
         background.spawn(self._save_tables())
         try:
             await self._start_worker()
+            self._worker.absence.begin()
             background.spawn(self._history.run())
             if self._measure_memory is not None:
                 background.spawn(self._memory.run(self._measure_memory))

@@ -20,7 +20,11 @@ class LeaderAbsence:
 
     @property
     def is_ongoing(self) -> bool:
-        return self._since is not None
+        return not self._has_ended.is_set()
+
+    def presume(self) -> None:
+        """Begins an absence whose time does not count until `begin`: no session has been tried yet."""
+        self._has_ended.clear()
 
     def begin(self) -> None:
         """Begins an absence, unless one is ongoing."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from heapq import nsmallest
@@ -113,6 +113,9 @@ class Referrals:
     session_managers: Callable[[], Sequence[str]]
     """The managers that the leader has named; none without a session."""
     cut_off_seconds: Callable[[], float]
+    tasks: Callable[[], Iterable[pb.Task]]
+    """This node's. One that publishes the join port in host mode gets it."""
+    _is_port_yielded: bool = field(init=False, default=False)
     managers: Sequence[str] = field(init=False, default=())
     """The addresses that other members have named since the last session."""
     _acceptor: Acceptor | None = field(init=False, default=None)
@@ -123,8 +126,11 @@ class Referrals:
         unasked: list[tuple[str, str]] = []
         try:
             while True:
-                # Until then it has nothing to tell, and a manager on the same host may need the port.
-                if self.session_managers():
+                self._is_port_yielded = self._is_port_yielded or self._has_task_on_port()
+                if self._is_port_yielded:
+                    await self.release_port()
+                elif self.session_managers():
+                    # Until then it has nothing to tell, and a manager on the same host may need the port.
                     await self._listen_if_worker()
                 if self.cut_off_seconds() < ROUND_SECONDS:
                     self.managers, unasked = (), []
@@ -142,6 +148,10 @@ class Referrals:
             if self._acceptor is not None:
                 await self._acceptor.stop()
                 self._acceptor = None
+
+    def _has_task_on_port(self) -> bool:
+        join_port = tls_ports(split_address(self.listen_addr)[1])[0]
+        return any(port.published_port == join_port for task in self.tasks() for port in task.endpoint.ports)
 
     async def _listen_if_worker(self) -> None:
         """Opens the join port on a worker. If another program has the port, it may keep it."""

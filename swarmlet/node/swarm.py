@@ -161,6 +161,7 @@ class SwarmNode:
             members=self._members,
             session_managers=lambda: self._link.addresses if self.is_connected else (),
             cut_off_seconds=lambda: self.agent.cut_off_seconds,
+            tasks=lambda: (machine.task for machine in self.agent.machines()),
         )
         self._runtime = runtime
         self.routers = Routers(HookRelay(self._link.call_hook), now)

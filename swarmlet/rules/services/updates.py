@@ -459,7 +459,7 @@ def _rotate_secrets(service: pb.Service, new_ids: Mapping[str, str]) -> None:
 
 
 def _last_good(service: pb.Service) -> pb.LastGoodRevision:
-    """Returns the stored last good revision. Before feature level 9, the previous spec served as that."""
+    """Returns the stored last good revision. In a service stored without one, the previous spec is that."""
     is_unfinished = service.update_status.state in UNFINISHED or is_held_back(service)
     if not service.HasField("last_good") and is_unfinished and service.HasField("previous_spec"):
         return _as_last_good(service.previous_spec)

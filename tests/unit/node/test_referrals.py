@@ -172,3 +172,26 @@ async def test_swarm_join_refuses_another_key_an_old_token_and_a_removed_node(ho
 
     assert lost_worker.swarm.identity == identity
     assert hosts.stored("w", "n") is None
+
+
+async def test_a_worker_leaves_its_port_to_a_task_that_publishes_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(referrals, "ROUND_SECONDS", 0.1)
+    async with running_hosts(tmp_path) as hosts:
+        await hosts.form("a", "w")
+        address = (hosts.host("w"), hosts.port + 1)
+        await until(lambda: is_taken(address))
+        spec = pb.ServiceSpec(name="app")
+        spec.task_template.container_spec.MergeFrom(pb.ContainerSpec(image="none", args=["sleep", "5"]))
+        spec.task_template.placement.constraints.append("node.role==worker")
+        spec.endpoint_spec.ports.add(
+            target_port=address[1], published_port=address[1], publish_mode=pb.PUBLISH_MODE_HOST
+        )
+
+        await hosts["a"].control().create_service(pb.CreateServiceRequest(spec=spec))
+
+        await until(lambda: not is_taken(address))
+
+
+def is_taken(address):
+    with socket.socket() as probe:
+        return probe.connect_ex(address) == 0

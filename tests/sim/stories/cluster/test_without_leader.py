@@ -171,3 +171,23 @@ async def test_a_new_daemon_restarts_a_task_but_a_host_that_has_booted_does_not(
     stage.world.start("w0")
     await asyncio.sleep(20)
     assert stage.in_engine("w0") == []
+
+
+@story(**ONE_MANAGER, delay_seconds=0.02)
+async def test_a_slow_engine_at_the_daemons_start_is_not_taken_for_a_missing_leader(stage):
+    await stage.set_node("m0", availability=pb.NODE_AVAILABILITY_DRAIN)
+    web = await stage.create(a_spec("web", 1))
+    (task,) = stage.running(web)
+    engine = stage.world.hosts[task.node_id].engine
+    await asyncio.sleep(3)
+    stage.world.crash(task.node_id)
+    engine.end_task(task.id, 1)
+    await stage.until(lambda: [other for other in stage.running(web) if other.node_id != task.node_id])
+
+    engine.fall_silent()
+    stage.world.start(task.node_id)
+    await asyncio.sleep(8)
+    engine.recover()
+    await asyncio.sleep(20)
+
+    assert engine.starts.count(task.id) == 1
