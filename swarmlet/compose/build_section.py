@@ -11,7 +11,7 @@ from typing import Any
 
 from swarmlet.compose.field_types import Flag, Items, Merged, Pairs, Record, Scalar, Size, Text
 from swarmlet.compose.interpolation import Variables
-from swarmlet.compose.schema import SERVICE
+from swarmlet.compose.schema import SECRET_OR_NAME, SERVICE
 from swarmlet.compose.syntax import TextOr
 
 _REMOTE = re.compile(r"[a-z][a-z0-9+.-]*://|git@|github\.com/|service:")
@@ -26,6 +26,9 @@ class _Build(TextOr):
     def extend(self, base: dict[str, Any], override: dict[str, Any]) -> Any:
         return self.record.extend(base, override)
 
+    def trimmed(self, value: Any) -> Any:
+        return self.record.trimmed(value)
+
     def is_absent(self, value: Any) -> bool:
         # An empty section builds the project's folder.
         return value is None
@@ -38,11 +41,12 @@ BUILD = _Build(
                 ("context", "dockerfile", "dockerfile_inline", "isolation", "network", "target"), Text()
             ),
             **dict.fromkeys(("cache_from", "cache_to", "entitlements", "platforms", "tags"), Items(Text())),
-            **dict.fromkeys(("additional_contexts", "labels", "ssh"), Pairs()),
+            **dict.fromkeys(("additional_contexts", "labels"), Pairs()),
             **dict.fromkeys(("no_cache", "privileged", "pull"), Flag()),
             **dict.fromkeys(("provenance", "sbom"), Scalar()),
-            **{key: SERVICE.fields[key] for key in ("extra_hosts", "secrets", "ulimits")},
-            "args": Pairs(alone=None),
+            **{key: SERVICE.fields[key] for key in ("extra_hosts", "ulimits")},
+            **dict.fromkeys(("args", "ssh"), Pairs(alone=None)),
+            "secrets": Items(SECRET_OR_NAME),
             "shm_size": Size(),
         },
         unused=("no_cache_filter",),
@@ -64,7 +68,7 @@ def with_absolute_paths(build: Mapping[str, Any], directory: Path) -> dict[str, 
         return path if _REMOTE.match(path) else os.path.normpath(directory / Path(path).expanduser())
 
     absolute_build = dict(build)
-    if "context" in build:
+    if build.get("context"):
         absolute_build["context"] = resolved(build["context"])
     for key in build.keys() & {"additional_contexts", "ssh"}:
         absolute_build[key] = {name: path and resolved(path) for name, path in build[key].items()}

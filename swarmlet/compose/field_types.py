@@ -1,9 +1,9 @@
 """The field types of a Compose file: how each is validated, read and merged.
 
-Reading gives a value's one long form, which `stack config` prints, and leaves out empty values.
-Merging follows Docker's client: a later file adds to lists and mappings, and its empty, zero or
-false values change nothing. Extending, which Docker's client does not have, follows Compose: the
-extending service's values win even then, and lists get no duplicates.
+Reading gives a value's one long form, which `stack config` prints. Trimming leaves out what is empty,
+zero or false. Merging follows Docker's client: a later file is trimmed first, and adds to lists and mappings.
+Extending is Compose's one rule for later files, `extends` and `include`: mappings are merged by key, lists
+are joined without duplicates, and any other value wins. Only the final result is trimmed.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ class Location:
     document: Document
     findings: Diagnostics
     budget: Budget
-    emptied: set[KeyPath]
-    """Collects the paths of values that are left out because they are empty, zero or false."""
     path: KeyPath = ()
     records: tuple[tuple[KeyPath, Record], ...] = ()
     """The records around the value, the outermost first, with their paths."""
     keeps_variables: bool = False
     """Whether variables are not replaced, so that some values are not known yet."""
+    is_partial: bool = False
+    """Whether the value is one of several that Compose's rule combines, where null changes nothing."""
 
     def __truediv__(self, key: str | int) -> Location:
         return replace(self, path=(*self.path, key))
@@ -77,6 +77,11 @@ class Location:
         except ComposeError as error:
             self.findings.add(error)
             return BROKEN
+
+    @property
+    def is_in_list(self) -> bool:
+        """Whether the value is part of a list's entry, which later values replace as a whole."""
+        return any(isinstance(step, int) for step in self.path)
 
     @property
     def written(self) -> str | None:
@@ -115,8 +120,8 @@ class FieldType:
 
     needs_value = True
     """Whether reading converts a text, which then must not contain variables any more."""
-    is_collection = False
-    """Whether extending adds to the value, so that an empty one changes nothing."""
+    null_overrides = False
+    """Whether null replaces an earlier value."""
 
     def read(self, value: Any, location: Location) -> Any:
         """Validates the value and returns its long form. Raises ComposeError for an invalid one."""
@@ -127,8 +132,12 @@ class FieldType:
         return later or base
 
     def extend(self, base: Any, override: Any) -> Any:
-        """The value of a service that has `override`, and extends one that has `base`."""
+        """Combines two values by Compose's rule."""
         return override
+
+    def trimmed(self, value: Any) -> Any:
+        """Returns the value without the absent ones inside it. It may still be text with variables."""
+        return value
 
     def is_absent(self, value: Any) -> bool:
         """Whether a parsed value is equivalent to a missing one."""
@@ -349,8 +358,6 @@ class Processors(Scalar):
 class Items(FieldType):
     item: FieldType
 
-    is_collection = True
-
     def read(self, value: Any, location: Location) -> list[Any]:
         if not isinstance(value, list):
             raise location.error("must be a list")
@@ -398,8 +405,6 @@ class Pairs(FieldType):
 
     alone: str | None = ""
 
-    is_collection = True
-
     def read(self, value: Any, location: Location) -> dict[str, Any]:
         if isinstance(value, list):
             entries = Items(Pair()).read(value, location)
@@ -435,12 +440,19 @@ class Environment(Pairs):
 
 
 class Options(Pairs):
-    """The field type of a `KEY: value` mapping that may not be written as a list."""
+    """The field type of a `KEY: value` mapping that may not be written as a list. Null changes nothing."""
 
     def read(self, value: Any, location: Location) -> dict[str, Any]:
         if not isinstance(value, dict):
             raise location.error("must be a mapping")
-        return super().read(value, location)
+        options = super().read(value, location)
+        return {key: None if value[key] is None else item for key, item in options.items()}
+
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
+        return base | {key: base.get(key) if item is None else item for key, item in override.items()}
+
+    def trimmed(self, value: Any) -> Any:
+        return {key: item or "" for key, item in value.items()} if isinstance(value, dict) else value
 
 
 @dataclass(frozen=True)
@@ -452,8 +464,6 @@ class Record(FieldType):
     unused: Sequence[str] = ()
     """Keys of the Compose specification that a swarm does not support: ignored with a warning."""
 
-    is_collection = True
-
     def read(self, value: Any, location: Location) -> Any:
         if not isinstance(value, dict | None):
             glued = isinstance(value, str) and GLUED_KEY.match(value)
@@ -464,11 +474,8 @@ class Record(FieldType):
         for key, item in (value or {}).items():
             kind = self.fields.get(key)
             if kind is not None:
-                read = (inside / key).read(kind, item)
-                if not kind.is_absent(read):
-                    values_by_key[key] = read
-                elif not kind.is_collection:
-                    location.emptied.add((*location.path, key))
+                if item is not None or kind.null_overrides or not location.is_partial or location.is_in_list:
+                    values_by_key[key] = (inside / key).read(kind, item)
             elif key in self.unused:
                 location.ignore(key)
             elif key == EXTENSION:
@@ -476,11 +483,18 @@ class Record(FieldType):
             elif not key.startswith("x-"):
                 location.findings.add(self._unknown_key_error(key, item, inside))
         for key in self.required:
-            if key not in values_by_key:
+            if key not in values_by_key or self.fields[key].is_absent(values_by_key[key]):
                 raise location.error(f"{key} is required")
             if values_by_key[key] is BROKEN:
                 return BROKEN
-        return {key: item for key, item in values_by_key.items() if item is not BROKEN}
+        valid_values = {key: item for key, item in values_by_key.items() if item is not BROKEN}
+        return self.trimmed(valid_values) if location.is_in_list else valid_values
+
+    def trimmed(self, value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        values_by_key = {key: self.fields[key].trimmed(item) for key, item in value.items()}
+        return {key: item for key, item in values_by_key.items() if not self.fields[key].is_absent(item)}
 
     def _unknown_key_error(self, key: str, item: Any, location: Location) -> ComposeError:
         """Returns the error for an unknown key, in the words of Docker's client and with a suggestion."""
@@ -546,8 +560,6 @@ class Named(FieldType):
 
     item: FieldType
 
-    is_collection = True
-
     def read(self, value: Any, location: Location) -> dict[str, Any]:
         if value is None:
             return {}
@@ -566,12 +578,13 @@ class Named(FieldType):
         return {**base, **later}
 
     def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
-        both = {
-            name: self.item.extend(base[name], override[name])
-            for name in base
-            if base[name] and override.get(name)
-        }
+        both = {name: self.item.extend(base[name], override[name]) for name in base if name in override}
         return {**base, **override, **both}
+
+    def trimmed(self, value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        return {name: self.item.trimmed(item) for name, item in value.items()}
 
     def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
         return self.item.extensions(f"{path}.NAME")

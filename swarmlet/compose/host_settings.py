@@ -55,7 +55,7 @@ def _short_device(text: str) -> dict[str, str]:
     source, *rest = text.split(":")
     if len(rest) > 2:
         raise ValueError("too many colons")
-    return {"source": source, **dict(zip(("target", "permissions"), rest, strict=False))}
+    return {"source": source, "target": source, **dict(zip(("target", "permissions"), rest, strict=False))}
 
 
 _DEVICE = Record(

@@ -23,7 +23,7 @@ from swarmlet.compose.interpolation import Variables, interpolate
 from swarmlet.compose.limits import DEPTH_MAX, FILE_BYTES_MAX, Budget, TooLarge, located
 from swarmlet.compose.schema import DEPRECATED, EXTENSION, FILE
 from swarmlet.compose.unused import unused_in_stack, unused_keys
-from swarmlet.compose.yaml_loader import ComposeError, Document, KeyPath, parse
+from swarmlet.compose.yaml_loader import ComposeError, Document, KeyPath, parse, without
 from swarmlet.util.textfile import decode
 
 ReadFile = Callable[[Path], bytes]
@@ -31,7 +31,7 @@ ANOTHER_DOCUMENT = "another document begins here, which is not read"
 INCLUDED_MAX = 100
 """The most files that a project may include, counting repeats."""
 _PROFILES_VARIABLE = "COMPOSE_PROFILES"
-_INCLUDED = ("services", "networks", "volumes", "secrets", "configs")
+_INCLUDED = ("services", "networks", "volumes", "secrets", "configs", "models", EXTENSION)
 """The sections that are taken from an included file."""
 
 
@@ -124,7 +124,7 @@ def read(
     schema = with_build(FILE) if with_builds else FILE
     reader = Reader(environment, variables, read_file, findings, interpolated, schema)
     reader.add_dotenv(directory)
-    files = [reader.file(source, directory) for source in sources]
+    files = reader.files(sources, directory)
     content = reader.together(files)
     content = {**content, "services": _enabled(content.get("services", {}), variables)}
     for name, error in reader.env_file_errors:
@@ -168,8 +168,8 @@ class File:
     directory: Path
     content: Mapping[str, Any] = field(repr=False)
     overriding: Mapping[str, Set[KeyPath]] = field(repr=False)
-    """By service, the paths at which it inherits nothing: tagged, empty, zero or false."""
-    emptied: Set[KeyPath] = field(repr=False)
+    """By service, the paths at which it inherits nothing, because they are tagged."""
+    included_services: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True)
@@ -211,10 +211,13 @@ class Reader:
     def add_dotenv(self, directory: Path) -> None:
         """Adds the variables of `.env`, if there is one."""
         with suppress(NoSuchFile):
-            self._add_variables(directory / ".env")
+            self._add_variables([directory / ".env"])
 
-    def _add_variables(self, path: Path) -> None:
-        add_dotenv(self._env_text(path), str(path), self.variables, self.findings)
+    def _add_variables(self, paths: Sequence[Path]) -> None:
+        """Loads env files. Later files override earlier ones, but not existing variables."""
+        preset_names = set(self.variables)
+        for path in paths:
+            add_dotenv(self._env_text(path), str(path), self.variables, self.findings, preset_names)
 
     def _env_text(self, path: Path) -> str:
         """Reads an env file, and charges its size to the budget."""
@@ -224,34 +227,36 @@ class Reader:
             self.budget.characters.use(len(text))
         return text
 
-    def file(self, source: Source, directory: Path) -> File:
-        """Parses, interpolates and validates the first YAML document of the source."""
-        document = parse(source.text, source.name, self.budget)
-        if document.next_line:
-            self.findings.warn(source.name, document.next_line, ANOTHER_DOCUMENT)
-        return self.file_of(document, directory)
+    def files(self, sources: Sequence[Source], directory: Path, *, is_partial: bool = False) -> list[File]:
+        """Parses, interpolates and validates the first YAML document of each source."""
+        documents = [parse(source.text, source.name, self.budget) for source in sources]
+        for document in documents:
+            if document.next_line:
+                self.findings.warn(document.name, document.next_line, ANOTHER_DOCUMENT)
+        return [self.file_of(document, directory, is_partial=is_partial) for document in documents]
 
-    def file_of(self, document: Document, directory: Path) -> File:
+    def file_of(self, document: Document, directory: Path, *, is_partial: bool) -> File:
         """Interpolates a parsed document and validates it against the schema, recording its errors."""
         for problem in document.problems:
             self.findings.add(problem)
         if self.interpolated:
             document = interpolate(document, self.variables, self.findings)
         location = Location(
-            document, self.findings, self.budget, set(), keeps_variables=not self.interpolated
+            document, self.findings, self.budget, keeps_variables=not self.interpolated, is_partial=is_partial
         )
         content = self.schema.read(document.content, location)
-        return File(
-            document, directory, content, _by_service(document.replaced | location.emptied), location.emptied
-        )
+        return File(document, directory, content, _by_service(document.replaced))
 
     def together(self, files: Sequence[File]) -> dict[str, Any]:
         """The merged content of all files; later ones override earlier ones."""
         content: dict[str, Any] = {}
         for number, file in enumerate(files, start=1):
             replaced = {path for later in files[number:] for path in later.document.replaced}
-            content = self.schema.merge(content, self.completed(file, replaced))
+            content = self._merged(content, self.completed(file, replaced))
         return content
+
+    def _merged(self, content: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+        return self.schema.merge(content, self.schema.trimmed(later))
 
     def completed(self, file: File, replaced: Set[KeyPath]) -> dict[str, Any]:
         """Returns the file's content with `include` and `extends` resolved, and with absolute paths.
@@ -259,25 +264,33 @@ class Reader:
         Leaves out the paths in `replaced`: later files replace them, so they are not even read.
         """
         content = dict(without(file.content, replaced))
-        includes = content.pop("include", ())
-        services = content.get("services", {})
+        included = self._all_included(file, content.pop("include", ()))
+        file = replace(file, included_services=included.get("services", {}))
+        included = dict(without(included, replaced))
         inside = _by_service(replaced)
         content["services"] = {
-            name: self._completed_service(file, name, inside.get(name, frozenset())) for name in services
+            name: self._completed_service(file, name, inside.get(name, frozenset()))
+            for name in included.pop("services", {}) | content.get("services", {})
         }
         for kind in {"secrets", "configs"} & content.keys():
             content[kind] = {
                 name: self._with_absolute_path(file, "file", declaration)
                 for name, declaration in content[kind].items()
             }
+        return self.schema.extend(included, content)
+
+    def _all_included(self, file: File, includes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        """Returns the objects that the file includes. As in Compose, an earlier entry wins."""
+        content: dict[str, Any] = {}
         for number, include in enumerate(includes):
             try:
-                self._merge_included(content, without(self._included(file, include), replaced))
+                content = self.schema.extend(self._included(file, include), content)
             except ComposeError as error:
                 self.findings.add(file.document.error(("include", number), str(error)))
-        return content
+        # Compose lets a tag replace the keys of an included object, but not the object itself.
+        return dict(without(content, {path for path in file.document.replaced if len(path) > 2}))
 
-    def _included(self, file: File, include: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _included(self, file: File, include: Mapping[str, Any]) -> dict[str, Any]:
         """The merged content of included files: a project of their own, with its directory and `.env`."""
         paths = [Path(absolute(file.directory, path)) for path in include["path"]]
         directory = Path(absolute(file.directory, include.get("project_directory", str(paths[0].parent))))
@@ -289,27 +302,16 @@ class Reader:
         reader = replace(
             self, variables=variables, including=(*self.including, *paths), extended={}, env_files={}
         )
-        for name in include.get("env_file", ()):
-            reader._add_variables(Path(absolute(file.directory, name)))
+        reader._add_variables([Path(absolute(file.directory, name)) for name in include.get("env_file", ())])
         if "env_file" not in include:
             reader.add_dotenv(directory)
-        files = [reader.file(Source(str(path), read_text(path, self.read_file)), directory) for path in paths]
+        files = reader.files(
+            [Source(str(path), read_text(path, self.read_file)) for path in paths], directory
+        )
         self.included.extend(included_file.document for included_file in files)
-        content = reader.together(files)
+        content = with_default_contexts(reader.together(files), directory)
         self.variables.missing.update(reader.variables.missing)
-        return with_default_contexts(content, directory)
-
-    def _merge_included(self, content: dict[str, Any], included: Mapping[str, Any]) -> None:
-        """Adds included objects. Raises ComposeError if `content` has a different one of the same name."""
-        for section in included.keys() & set(_INCLUDED):
-            local_objects = content.get(section, {})
-            for name, declaration in included[section].items():
-                if name in local_objects and local_objects[name] != declaration:
-                    raise ComposeError(
-                        f"{section}.{name} is defined here and in an included file: "
-                        "change it in a file of its own, given with another --compose-file"
-                    )
-            content[section] = {**included[section], **local_objects}
+        return {section: content[section] for section in _INCLUDED if section in content}
 
     def _completed_service(self, file: File, name: str, replaced: Set[KeyPath]) -> dict[str, Any]:
         """Resolves a service's `extends` and environment. On an error, records it and returns {}."""
@@ -324,27 +326,28 @@ class Reader:
     def _service(
         self, file: File, name: str, heirs: tuple[tuple[str, str], ...], replaced: Set[KeyPath]
     ) -> dict[str, Any]:
-        """Returns the service merged over the services that it extends.
+        """Returns the service merged over an included one of its name, and over the services that it extends.
 
         `heirs` is the chain of services that extend this one. The overridden paths in `replaced` are left
         out.
         """
-        service = dict(without(file.content["services"][name], replaced))
+        service = dict(without(file.content.get("services", {}).get(name, {}), replaced))
         extended = service.pop("extends", None)
         service = self._with_files(file, name, service, heir=heirs[0][1] if heirs else name)
         if "build" in service:
             service["build"] = with_absolute_paths(service["build"], file.directory)
+        service = self._extend(without(file.included_services.get(name, {}), replaced), service)
         if extended is None:
             return service
         path = ("services", name, "extends")
         heirs = (*heirs, (file.document.name, name))
         if len(heirs) > DEPTH_MAX:
             raise TooLarge(f"service {heirs[0][1]} extends a chain of more than {DEPTH_MAX} services")
-        origin = self._extended_file(file, extended["file"]) if "file" in extended else file
+        origin = self._extended_file(file, extended["file"]) if extended.get("file") else file
         desired = extended["service"]
         if (origin.document.name, desired) in heirs:
             raise file.document.error(path, f"service {name} extends itself")
-        if desired not in origin.content.get("services", {}):
+        if desired not in origin.content.get("services", {}) and desired not in origin.included_services:
             text = f'cannot extend service "{desired}" in {origin.document.name}: service not found'
             raise file.document.error(path, text)
         base = self._service(origin, desired, heirs, replaced | file.overriding.get(name, frozenset()))
@@ -353,15 +356,21 @@ class Reader:
         self.budget.characters.use(characters, "through extends")
         if len(heirs) == 1:
             self.budget.ports.use(len(base.get("ports", ())), "counting those that services inherit")
-        extended_services = self.schema.fields["services"].extend({name: base}, {name: service})
-        return dict(extended_services[name] or base)
+        return self._extend(base, service)
+
+    def _extend(self, base: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:
+        return dict(self.schema.fields["services"].extend({"": base}, {"": service})[""])
 
     def _extended_file(self, file: File, name: str) -> File:
         """Loads and caches the file that an `extends` names, relative to `file`."""
         path = Path(absolute(file.directory, name))
         if path not in self.extended:
             source = Source(str(path), read_text(path, self.read_file))
-            self.extended[path] = self.file(source, path.parent)
+            merged = File(Document(source.name, {}, {}), path.parent, {}, {})
+            for later in self.files([source], path.parent, is_partial=True):
+                earlier = without(merged.content, later.document.replaced)
+                merged = replace(later, content=self.schema.extend(earlier, dict(later.content)))
+            self.extended[path] = merged
         return self.extended[path]
 
     def _with_files(self, file: File, name: str, service: dict[str, Any], *, heir: str) -> dict[str, Any]:
@@ -436,24 +445,13 @@ class Reader:
     def _with_absolute_path(self, file: File, key: str, declaration: dict[str, Any]) -> dict[str, Any]:
         return (
             {**declaration, key: self._absolute_path(file, declaration[key])}
-            if key in declaration
+            if declaration.get(key)
             else declaration
         )
 
     def _absolute_path(self, file: File, path: str) -> str:
         """Resolves a path that the file names. Unlike Compose, Docker's client does not expand `~` here."""
         return absolute(file.directory, path)
-
-
-def without(content: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
-    """Returns the nested mapping without the keys at the paths in `replaced`."""
-    if not replaced or not isinstance(content, Mapping):
-        return content
-    return {
-        key: without(value, replaced, (*path, key))
-        for key, value in content.items()
-        if (*path, key) not in replaced
-    }
 
 
 def _by_service(paths: Set[KeyPath]) -> dict[str, set[KeyPath]]:

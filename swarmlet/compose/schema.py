@@ -60,7 +60,7 @@ from swarmlet.compose.syntax import (
     Ulimits,
     split_volume,
 )
-from swarmlet.compose.yaml_loader import BROKEN
+from swarmlet.compose.yaml_loader import without
 
 DEPRECATED = {
     "container_name": "Setting the container name is not supported.",
@@ -84,11 +84,11 @@ _UNUSED_IN_SERVICES = (
     "volumes_from",
 )
 _DEPLOY_SHORTHANDS = {
-    "cpus": ("resources", "limits", "cpus"),
-    "mem_limit": ("resources", "limits", "memory"),
-    "mem_reservation": ("resources", "reservations", "memory"),
-    "pids_limit": ("resources", "limits", "pids"),
-    "scale": ("replicas",),
+    "cpus": ("deploy", "resources", "limits", "cpus"),
+    "mem_limit": ("deploy", "resources", "limits", "memory"),
+    "mem_reservation": ("deploy", "resources", "reservations", "memory"),
+    "pids_limit": ("deploy", "resources", "limits", "pids"),
+    "scale": ("deploy", "replicas"),
 }
 """Keys that the Compose specification also allows outside of `deploy`, with their places in `deploy`."""
 
@@ -274,7 +274,7 @@ FILE_REFERENCE = Record(
     required=("source",),
 )
 _FILE_OR_NAME = TextOr(FILE_REFERENCE, lambda text: {"source": text})
-_SECRET_OR_NAME = TextOr(
+SECRET_OR_NAME = TextOr(
     Record({**FILE_REFERENCE.fields, EXTENSION: Record({"env": TextOrItems(Text())})}, required=("source",)),
     lambda text: {"source": text},
 )
@@ -338,25 +338,47 @@ LOGGING = Logging({"driver": Text(api="Name"), "options": Options(api="Options")
 
 
 class _Service(Record):
+    """A service. Trimming moves its shorthand keys, such as `mem_limit` and `scale`, into `deploy`."""
+
     def read(self, value: Any, location: Location) -> Any:
-        """Reads a service, and moves shorthand keys such as `mem_limit` and `scale` into `deploy`."""
         if isinstance(value, dict) and _FORBIDDEN in value:
             location.findings.add((location / _FORBIDDEN).error(_WHY_FORBIDDEN))
+        if isinstance(value, dict) and "extends" in value:
+            location = replace(location, is_partial=True)
         long_form = super().read(value, location)
-        if long_form is BROKEN:
-            return long_form
         for key, path in _DEPLOY_SHORTHANDS.items():
-            if (*location.path, key) in location.emptied:
-                location.emptied.add((*location.path, "deploy", *path))
-            if key in long_form:
-                amount = long_form.pop(key)
-                inner = long_form.setdefault("deploy", {})
+            amounts = (long_form.get(key), _value_at(long_form, path))
+            is_known = None not in amounts and not location.keeps_variables
+            if is_known and len(set(map(self.fields[key].to_api, amounts))) > 1:
+                (location / key).warn(f"{key} is not used: {'.'.join(path)} wins")
+        return long_form
+
+    def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
+        # A later shorthand wins over another amount in an earlier `deploy`, which Compose refuses.
+        # A limit of zero stands for none, and leaves that amount alone.
+        paths = {
+            path
+            for key, path in _DEPLOY_SHORTHANDS.items()
+            if key in override and override[key] != _value_at(base, path)
+            if key == "scale" or override[key] not in (0, "0")
+        }
+        return super().extend(without(base, paths), override)
+
+    def trimmed(self, value: Any) -> Any:
+        service = super().trimmed(value)
+        for key, path in _DEPLOY_SHORTHANDS.items():
+            if isinstance(service, dict) and key in service:
+                inner = service
                 for step in path[:-1]:
                     inner = inner.setdefault(step, {})
-                deploy_amount, to_api = inner.setdefault(path[-1], amount), self.fields[key].to_api
-                if not location.keeps_variables and to_api(deploy_amount) != to_api(amount):
-                    (location / key).warn(f"{key} is not used: deploy.{'.'.join(path)} wins")
-        return long_form
+                inner.setdefault(path[-1], service.pop(key))
+        return service
+
+
+def _value_at(content: Any, path: tuple[str, ...]) -> Any:
+    for step in path:
+        content = content.get(step) if isinstance(content, dict) else None
+    return content
 
 
 SERVICE = _Service(
@@ -394,7 +416,7 @@ SERVICE = _Service(
         "read_only": Flag(api="ReadOnly"),
         "restart": Text(),
         "scale": Count(),
-        "secrets": FileReferences(_SECRET_OR_NAME, key="source", directory="/run/secrets"),
+        "secrets": FileReferences(SECRET_OR_NAME, key="source", directory="/run/secrets"),
         "stdin_open": Flag(api="OpenStdin"),
         "stop_grace_period": Duration(api="StopGracePeriod"),
         "stop_signal": Text(api="StopSignal"),
@@ -411,28 +433,38 @@ SERVICE = _Service(
 
 
 class _Declaration(Record):
-    """A top-level network, volume, secret or config. An external one is always given a `name`."""
+    """A top-level network, volume, secret or config."""
 
     def read(self, value: Any, location: Location) -> Any:
         long_form = super().read(value, location)
         external = long_form.get("external")
         if not external or isinstance(external, str):
             return long_form
-        name = location.path[-1]
         if isinstance(external, dict):
-            if "name" in long_form:
+            if long_form.get("name"):
                 kind = str(location.path[0]).removesuffix("s")
                 raise location.error(f"{kind}.external.name and {kind}.name conflict; only use {kind}.name")
-            name = external["name"]
+            long_form |= external
         for key in ("driver", "driver_opts", "labels"):
-            if key in long_form and location.path[0] == "volumes":
+            if long_form.get(key) and location.path[0] == "volumes":
                 conflict = f'conflicting parameters "external" and "{key}"'
                 raise location.error(f'has {conflict} specified for volume "{location.path[-1]}"')
-        return {"name": name, **long_form, "external": True}
+        return {**long_form, "external": True}
+
+
+class Declarations(Named):
+    """A top-level section. Trimming gives an external object without a `name` that of its key."""
+
+    def trimmed(self, value: Any) -> Any:
+        declarations = super().trimmed(value)
+        for key, declared in declarations.items() if isinstance(declarations, dict) else ():
+            if isinstance(declared, dict) and declared.get("external") is True:
+                declarations[key] = {"name": key, **declared}
+        return declarations
 
 
 _COMMON = {"name": Text(), "external": External(), "labels": Pairs()}
-_POOL = Record(
+POOL = Record(
     {
         "subnet": Text(api="Subnet"),
         "ip_range": Text(api="IPRange"),
@@ -446,7 +478,7 @@ NETWORK = _Declaration(
         "driver": Text(),
         "driver_opts": Options(),
         "ipam": Record(
-            {"driver": Text(), "options": Options(), "config": Items(_POOL, api="Configs")}, api="IPAMOptions"
+            {"driver": Text(), "options": Options(), "config": Items(POOL, api="Configs")}, api="IPAMOptions"
         ),
         "internal": Flag(api="Internal"),
         "attachable": Flag(api="Attachable"),
@@ -472,10 +504,10 @@ FILE = Record(
         "name": Text(),
         "include": Items(TextOr(_INCLUDE, lambda text: {"path": [text]})),
         "services": Merged(SERVICE),
-        "networks": Named(NETWORK),
-        "volumes": Named(_Declaration({**_COMMON, "driver": Text(), "driver_opts": Options()})),
-        "secrets": Named(_Declaration({**_FILE_OBJECT, "driver": Text(), "driver_opts": Options()})),
-        "configs": Named(_Declaration({**_FILE_OBJECT, "content": Text()})),
+        "networks": Declarations(NETWORK),
+        "volumes": Declarations(_Declaration({**_COMMON, "driver": Text(), "driver_opts": Options()})),
+        "secrets": Declarations(_Declaration({**_FILE_OBJECT, "driver": Text(), "driver_opts": Options()})),
+        "configs": Declarations(_Declaration({**_FILE_OBJECT, "content": Text()})),
     },
     unused=("models",),
 )

@@ -27,6 +27,7 @@ from swarmlet.compose.field_types import (
     Value,
 )
 from swarmlet.compose.limits import located
+from swarmlet.compose.yaml_loader import without
 
 PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _PORT_RANGE = re.compile(r"(?<![0-9])0*([0-9]{1,5})-0*([0-9]{1,5})(?![0-9])")
@@ -77,6 +78,7 @@ def split_command(text: str) -> list[str]:
 
 class Command(FieldType):
     needs_value = False
+    null_overrides = True
 
     def read(self, value: Any, location: Location) -> list[str]:
         if value is None:
@@ -112,8 +114,7 @@ class HealthTest(FieldType):
 
 class Healthcheck(Record):
     def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
-        inherited = {key: value for key, value in base.items() if key != "test" or "disable" not in override}
-        return super().extend(inherited, override)
+        return super().extend(without(base, {("test",)}) if override.get("disable") else base, override)
 
     def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
         return {"Test": ["NONE"]} if value.get("disable") else super().to_api(value)
@@ -385,15 +386,20 @@ class Attachments(Named):
 
     def read(self, value: Any, location: Location) -> dict[str, Any]:
         if isinstance(value, list):
-            return dict.fromkeys(Items(Text()).read(value, location))
-        return {name: settings or None for name, settings in super().read(value, location).items()}
+            return {name: {} for name in Items(Text()).read(value, location)}
+        return super().read(value, location)
+
+    def trimmed(self, value: Any) -> Any:
+        attachments = super().trimmed(value)
+        return {name: attachments[name] or None for name in value} if isinstance(value, dict) else value
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         both = {name: {**(base.get(name) or {}), **settings} for name, settings in later.items() if settings}
         return {**later, **base, **both}
 
     def extend(self, base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
-        return {name: settings or base.get(name) for name, settings in super().extend(base, override).items()}
+        # What a stack includes has been trimmed.
+        return super().extend(*({name: item or {} for name, item in one.items()} for one in (base, override)))
 
 
 class Ulimit(FieldType):
@@ -452,5 +458,6 @@ class External(FieldType):
 
     def read(self, value: Any, location: Location) -> bool | dict[str, Any]:
         if isinstance(value, dict):
-            return Record({"name": Text()}).read(value, location) or True
+            long_form = Record({"name": Text()}).read(value, location)
+            return long_form if long_form.get("name") else True
         return Flag().read(value, location)

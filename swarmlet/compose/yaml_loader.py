@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ KeyPath = tuple[str | int, ...]
 _SMALL_LENGTH_MAX = 100_000
 """Up to this length, the parser in Python reads a file again for its better error messages."""
 
+_DOCUMENTS_MAX = 100
 _RESET, _OVERRIDE = "!reset", "!override"
 _PLAIN = "!plain"
 _PLAIN_TAGS = (_PLAIN, *(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "null")))
@@ -55,6 +56,11 @@ class ComposeError(InvalidArgument):
         """The text without the path, which differs for every alias."""
 
 
+class EmptyFile(ComposeError):
+    def __init__(self, name: str) -> None:
+        super().__init__(f"{name}: the file is empty")
+
+
 BROKEN: Final = object()
 """Replaces a value whose error has been reported."""
 
@@ -67,7 +73,15 @@ class _Resolver(yaml.resolver.BaseResolver):
 
 
 class _Loader(_Resolver, yaml.SafeLoader):
-    """The parser in Python, made to accept tabs between tokens: YAML forbids them only in indentation."""
+    """The parser in Python, made to accept tabs between tokens: YAML forbids them only in indentation.
+
+    It also lets an anchor be defined again, as YAML does.
+    """
+
+    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+        if not self.check_event(yaml.AliasEvent):
+            self.anchors.pop(self.peek_event().anchor, None)  # type: ignore[no-untyped-call]
+        return super().compose_node(parent, index)
 
     def scan_to_next_token(self) -> None:
         super().scan_to_next_token()
@@ -134,6 +148,33 @@ def dotted(path: KeyPath) -> str:
     return ".".join(str(part) for part in path)
 
 
+def without(content: Any, paths: Set[KeyPath], path: KeyPath = ()) -> Any:
+    """Returns the nested mapping without the keys at the `paths`."""
+    if not paths or not isinstance(content, Mapping):
+        return content
+    return {
+        key: without(value, paths, (*path, key))
+        for key, value in content.items()
+        if (*path, key) not in paths
+    }
+
+
+def parse_all(text: str, name: str, budget: Budget | None = None) -> Iterator[Document]:
+    """Yields the YAML documents of the text; none if it has only comments. Raises like `parse`."""
+    lines = text.split("\n")
+    skipped = 0
+    for _ in range(_DOCUMENTS_MAX):
+        try:
+            document = parse("\n" * skipped + "\n".join(lines[skipped:]), name, budget)
+        except EmptyFile:
+            return
+        yield document
+        if document.next_line <= skipped + 1:
+            return
+        skipped = document.next_line - 1
+    raise ComposeError(f"{name} has more than {_DOCUMENTS_MAX} documents")
+
+
 def parse(text: str, name: str, budget: Budget | None = None) -> Document:
     """Parses the first YAML document of the text.
 
@@ -145,7 +186,7 @@ def parse(text: str, name: str, budget: Budget | None = None) -> Document:
             budget.characters.use(len(text))
             root, next_line, has_aliases = _compose(text, budget)
         if root is None:
-            raise ComposeError(f"{name}: the file is empty")
+            raise EmptyFile(name)
         if not isinstance(root, yaml.MappingNode):
             raise ComposeError(f"{name}:1: top-level object must be a mapping")
         builder = _Builder(name, budget, "excessive aliasing" if has_aliases else "")
@@ -176,8 +217,9 @@ def _compose(text: str, budget: Budget) -> tuple[yaml.Node | None, int, bool]:
         has_aliases = _measure(text.replace("\t", " "), budget)
         may_be_slow |= "\t" in text
         return *_first_document(_FastLoader(text)), has_aliases
-    except (yaml.YAMLError, UnicodeError):
-        if not may_be_slow:
+    except (yaml.YAMLError, UnicodeError) as error:
+        is_redefinition = getattr(error, "problem", "") == "second occurrence"
+        if not (may_be_slow or is_redefinition):
             raise
     return *_first_document(_Loader(text)), has_aliases
 

@@ -18,7 +18,7 @@ from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.ownership.amendment import amended
 from swarmlet.compose.up.ownership.owners import Owner
 from swarmlet.compose.up.ownership.proposal import Entry, as_lists, as_yaml
-from swarmlet.compose.yaml_loader import parse
+from swarmlet.compose.yaml_loader import parse_all
 from swarmlet.rules.commands.notices import Notice
 
 _MEANING = (
@@ -33,7 +33,7 @@ def warn_of_unowned(application: Application, entries: Sequence[Entry]) -> None:
     if not entries:
         return
     source = _file_for(application, entries)
-    content = parse(source.text, source.name).content
+    content = next((document.content for document in parse_all(source.text, source.name)), {})
     present, added = content.get(EXTENSION) or {}, as_lists(entries)
     keys = (owner.value for owner in Owner)
     lists = {key: [*map(str, present.get(key) or ()), *added.get(key, ())] for key in keys}

@@ -12,7 +12,7 @@ from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.envfile import add_dotenv
 from swarmlet.compose.interpolation import Variables, substitute
 from swarmlet.compose.project import ReadFile, Source, absolute, read_text
-from swarmlet.compose.yaml_loader import ComposeError, parse
+from swarmlet.compose.yaml_loader import ComposeError, parse_all
 
 STANDARD_INPUT = "-"
 _NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -158,11 +158,16 @@ def _written_name(sources: Sequence[Source], variables: Variables) -> str:
     """Returns the project's `name` from the files; empty if they have none. Raises ComposeError."""
     written = ""
     for source in sources:
-        name = parse(source.text, source.name).content.get("name")
-        try:
-            written = substitute(name, variables) if name and isinstance(name, str) else written
-        except (ValueError, RecursionError) as error:
-            raise ComposeError(f"{source.name}: invalid name of the project: {error}") from None
+        for number, document in enumerate(parse_all(source.text, source.name)):
+            name, earlier = document.content.get("name"), written
+            try:
+                written = substitute(name, variables) if name and isinstance(name, str) else written
+            except (ValueError, RecursionError) as error:
+                raise ComposeError(f"{source.name}: invalid name of the project: {error}") from None
+            if number and written != earlier:
+                # Another name means other volumes, and a project may have been deployed without this one.
+                hint = "remove it if the project is deployed under another name, or else move it there"
+                raise document.error(("name",), f"only a file's first document can name the project: {hint}")
     return _normalize_project_name(written)
 
 

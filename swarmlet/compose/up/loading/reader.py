@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,6 @@ from swarmlet.compose.build_section import with_resolved_builds
 from swarmlet.compose.envfile import add_dotenv, raw_variables
 from swarmlet.compose.interpolation import Variables
 from swarmlet.compose.project import (
-    INCLUDED_MAX,
     File,
     NoSuchFile,
     Project,
@@ -23,7 +22,7 @@ from swarmlet.compose.project import (
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.loading.discovery import Origin
 from swarmlet.compose.up.loading.schema import FILE
-from swarmlet.compose.yaml_loader import ComposeError, KeyPath, parse
+from swarmlet.compose.yaml_loader import ComposeError, EmptyFile, KeyPath, parse_all
 
 
 @dataclass(frozen=True)
@@ -54,8 +53,10 @@ def read_application(origin: Origin, read_file: ReadFile, selected: Collection[s
     reader = _Reader(
         origin.variables, origin.variables, read_file, origin.findings, True, FILE, root=origin.directory
     )
-    files = [file for source in origin.sources for file in reader.documents(source, origin.directory)]
-    content = reader.together(files)
+    files = reader.files(origin.sources, origin.directory)
+    if not files:
+        raise EmptyFile(origin.sources[0].name)
+    content = FILE.trimmed(reader.together(files))
     all_services = {
         name: _with_implied_dependencies(service) for name, service in content.get("services", {}).items()
     }
@@ -81,35 +82,20 @@ class _Reader(Reader):
     root: Path = Path()
     """The folder of the main project."""
 
-    def documents(self, source: Source, directory: Path) -> Iterator[File]:
-        """Yields the YAML documents of the file; each overrides the earlier ones."""
-        lines = source.text.split("\n")
-        skipped = 0
-        for _ in range(INCLUDED_MAX):
-            document = parse("\n" * skipped + "\n".join(lines[skipped:]), source.name, self.budget)
-            yield self.file_of(document, directory)
-            if document.next_line <= skipped + 1:
-                return
-            skipped = document.next_line - 1
-        raise ComposeError(f"{source.name} has more than {INCLUDED_MAX} documents")
+    def files(self, sources: Sequence[Source], directory: Path, *, is_partial: bool = False) -> list[File]:
+        """Reads all YAML documents of the sources; each overrides the earlier ones."""
+        documents = [one for source in sources for one in parse_all(source.text, source.name, self.budget)]
+        return [
+            self.file_of(one, directory, is_partial=is_partial or number > 0 or "include" in one.content)
+            for number, one in enumerate(documents)
+        ]
 
-    def together(self, files: Sequence[File]) -> dict[str, Any]:
-        """The merged content. Unlike in a stack, a later value also wins if it is empty, zero or false."""
-        content: dict[str, Any] = {}
-        for number, file in enumerate(files, start=1):
-            replaced = {path for later in files[number:] for path in later.document.replaced | later.emptied}
-            content = self.schema.extend(content, self.completed(file, replaced))
-        return content
+    def _merged(self, content: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+        return self.schema.extend(content, later)
 
     def completed(self, file: File, replaced: Set[KeyPath]) -> dict[str, Any]:
-        return self._with_absolute_lists(file, super().completed(file, replaced))
-
-    def _merge_included(self, content: dict[str, Any], included: Mapping[str, Any]) -> None:
-        """Adds included objects, and the entries of `files` and `data`."""
-        super()._merge_included(content, included)
-        for key, entries in _lists_of(included).items():
-            local_extension = content.get(EXTENSION, {})
-            content[EXTENSION] = {**local_extension, key: [*local_extension.get(key, ()), *entries]}
+        content = self._with_absolute_lists(file, dict(file.content))
+        return super().completed(replace(file, content=content), replaced)
 
     def _with_absolute_lists(self, file: File, owner: dict[str, Any]) -> dict[str, Any]:
         """Makes the entries of `files` and `data` absolute, if they are not relative to the main project."""
@@ -123,7 +109,7 @@ class _Reader(Reader):
         """The service with absolute paths. Its env files are read once it is known to be deployed."""
         if "env_file" in service:
             service["env_file"] = [
-                {**env_file, "path": self._absolute_path(file, env_file["path"]), "variables": self.variables}
+                {**env_file, "path": self._absolute_path(file, env_file["path"])}
                 for env_file in service["env_file"]
             ]
         if "label_file" in service:
@@ -166,7 +152,10 @@ class _Reader(Reader):
             file_values: dict[str, str] = {}
             for file in files:
                 try:
-                    file_values |= self._file_entries(file, {**file_values, **inline_values})
+                    preset_values = (
+                        inline_values if key == "environment" else {**inline_values, **file_values}
+                    )
+                    file_values |= self._file_entries(file, file_values, preset_values)
                 except ComposeError as error:
                     if file.get("required", True) or not isinstance(error, NoSuchFile):
                         project.refuse(("services", name, file_key), str(error))
@@ -175,19 +164,21 @@ class _Reader(Reader):
             if file_values:
                 service[key] = {**file_values, **inline_values}
 
-    def _file_entries(self, file: Mapping[str, Any], earlier: Mapping[str, str | None]) -> dict[str, str]:
-        """Reads the variables of an env or label file, which may refer to the `earlier` ones."""
+    def _file_entries(
+        self, file: Mapping[str, Any], earlier: Mapping[str, str], preset: Mapping[str, str | None]
+    ) -> dict[str, str]:
+        """Reads the variables of an env or label file.
+
+        A reference means the first of: the project's variable, a `preset`, the file's own, an `earlier` one.
+        """
         text = self._env_text(Path(file["path"]))
-        project_variables = file.get("variables", self.variables)
-        visible_values = {
-            **{key: value for key, value in earlier.items() if value is not None},
-            **project_variables,
-        }
-        variables = Variables(visible_values, self.budget)
+        preset_values = {key: value for key, value in preset.items() if value is not None} | self.variables
+        is_raw = file.get("format") == "raw"
+        variables = Variables(preset_values if is_raw else {**earlier, **preset_values}, self.budget)
         variables.lookups = self.variables.lookups
-        if file.get("format") == "raw":
+        if is_raw:
             return raw_variables(text, variables)
-        file_values = add_dotenv(text, file["path"], variables, self.findings, visible_values.keys())
+        file_values = add_dotenv(text, file["path"], variables, self.findings, preset_values.keys())
         self.variables.missing.update(variables.missing)
         return file_values
 
@@ -199,8 +190,12 @@ def _lists_of(owner: Mapping[str, Any]) -> dict[str, Sequence[str]]:
 
 def _with_implied_dependencies(service: dict[str, Any]) -> dict[str, Any]:
     """Adds the services in `links` and `volumes_from` to `depends_on`."""
-    others = [text.partition(":")[0] for key in ("links", "volumes_from") for text in service.get(key, ())]
-    implied = {other: {"condition": "service_started"} for other in others if other != "container"}
+    implied = {
+        text.partition(":")[0]: {"condition": "service_started", **settings}
+        for key, settings in (("volumes_from", {}), ("links", {"restart": True}))
+        for text in service.get(key, ())
+        if not text.startswith("container:")
+    }
     return {**service, "depends_on": {**implied, **service.get("depends_on", {})}} if implied else service
 
 

@@ -22,6 +22,7 @@ from swarmlet.compose.field_types import (
     Location,
     Merged,
     Named,
+    Options,
     Pairs,
     Record,
     Scalar,
@@ -30,7 +31,17 @@ from swarmlet.compose.field_types import (
     Text,
     Word,
 )
-from swarmlet.compose.syntax import Attachments, Command, Mount, Port, Ports, TextOr, Unique, split_volume
+from swarmlet.compose.syntax import (
+    Attachments,
+    Command,
+    Dependencies,
+    Mount,
+    Port,
+    Ports,
+    TextOr,
+    Unique,
+    split_volume,
+)
 from swarmlet.compose.yaml_loader import BROKEN
 
 R = TypeVar("R", bound=Record)
@@ -41,6 +52,21 @@ class _Unchecked(FieldType):
 
     def read(self, value: Any, location: Location) -> Any:
         return value
+
+    def extend(self, base: Any, override: Any) -> Any:
+        if isinstance(base, dict) and isinstance(override, dict):
+            return base | {key: self.extend(base.get(key), item) for key, item in override.items()}
+        if isinstance(base, list) and isinstance(override, list):
+            return Items(self).extend(base, override)
+        return base if override is None else override
+
+
+class _Pools(Items):
+    """The address pools of a network. Later ones replace the list, but inherit from one with their subnet."""
+
+    def extend(self, base: list[dict[str, Any]], override: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        pools_by_subnet = {pool.get("subnet"): pool for pool in base}
+        return [self.item.extend(pools_by_subnet.get(pool.get("subnet"), {}), pool) for pool in override]
 
 
 def _extended_record(record: R, **fields: FieldType) -> R:
@@ -147,6 +173,13 @@ class _Ports(Ports):
         return [*{key(port): port for port in (*base, *override)}.values()]
 
 
+class _Dependencies(Dependencies):
+    def read(self, value: Any, location: Location) -> dict[str, Any]:
+        """Reads the dependencies. One in a list is required, also if an earlier file says that it is not."""
+        required = {"required": True} if isinstance(value, list) and location.is_partial else {}
+        return {name: item | required for name, item in super().read(value, location).items()}
+
+
 class _PublishedPort(Integer):
     def read(self, value: Any, location: Location) -> int:
         return 0 if value == "" else super().read(value, location)
@@ -201,20 +234,21 @@ _SERVICE = _extended_record(
     **dict.fromkeys(("command", "entrypoint"), _Command()),
     **{schema.EXTENSION: _EXTRAS},
     **host_settings.FIELDS,
+    annotations=Pairs(),
     build=BUILD,
+    depends_on=_Dependencies(_nested_record(schema.SERVICE, "depends_on")),
     deploy=_DEPLOY,
     env_file=Unique(TextOr(_ENV_FILE, lambda text: {"path": text}), lambda file: file["path"]),
     expose=Items(Scalar()),
-    healthcheck=_extended_record(
-        _nested_record(schema.SERVICE, "healthcheck"),
-        **{
-            key: _Duration(api=kind.api)
+    healthcheck=Record(
+        {
+            key: _Duration() if isinstance(kind, Duration) else kind
             for key, kind in _nested_record(schema.SERVICE, "healthcheck").fields.items()
-            if isinstance(kind, Duration)
-        },
+        }
     ),
     mem_limit=_MemoryLimit(),
-    networks=Attachments(_extended_record(_nested_record(schema.SERVICE, "networks"))),
+    models=Attachments(_Unchecked()),
+    networks=Attachments(_extended_record(_nested_record(schema.SERVICE, "networks"), driver_opts=Options())),
     ports=_Ports(Port(_extended_record(schema.PORT, published=_PublishedPort()))),
     shm_size=Size(),
     stop_grace_period=_Duration(api="StopGracePeriod"),
@@ -222,9 +256,10 @@ _SERVICE = _extended_record(
     use_api_socket=Flag(),
     volumes=Unique(_Mount(_MOUNT, _short_mount), lambda mount: mount.get("target")),
 )
+_IPAM = _extended_record(_nested_record(schema.NETWORK, "ipam"), config=_Pools(schema.POOL))
 FILE = _extended_record(
     schema.FILE,
     services=Merged(_SERVICE),
-    networks=Named(_extended_record(schema.NETWORK, enable_ipv4=Switch())),
+    networks=schema.Declarations(_extended_record(schema.NETWORK, enable_ipv4=Switch(), ipam=_IPAM)),
     **{schema.EXTENSION: Record(_OWNERSHIP_FIELDS)},
 )

@@ -49,7 +49,7 @@ BASE = """
     configs: {key: {file: users}, other: {file: a}}
 """
 NAMES = {"services": "web", "networks": "net", "volumes": "data", "secrets": "key", "configs": "key"}
-NAMES |= {"depends_on": "db", "ulimits": "nofile"}
+NAMES |= {"depends_on": "db", "models": "model", "ulimits": "nofile"}
 
 VOLUME = "volumes: [{type: volume, source: data, target: /data}]"
 ANONYMOUS = "volumes: [{type: volume, target: /data}]"

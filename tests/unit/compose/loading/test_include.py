@@ -59,6 +59,23 @@ def test_an_override_file_changes_what_the_first_file_includes() -> None:
     assert project.section("services")["db"]["image"] == "other"
 
 
+def test_a_file_changes_and_extends_the_services_that_it_includes() -> None:
+    text = "include: [db/stack.yml]\nservices: {db: {user: x}, copy: {extends: db, secrets: !reset []}}"
+
+    services = a_project(text, files=FILES).section("services")
+
+    assert (services["db"]["image"], services["db"]["user"]) == ("db:7", "x")
+    assert services["copy"] == {key: value for key, value in services["db"].items() if key != "secrets"}
+
+
+def test_the_later_env_file_of_an_include_wins() -> None:
+    files = {**FILES, "a.env": "TAG=default", "b.env": "TAG=production"}
+
+    project = a_project("include: [{path: db/stack.yml, env_file: [a.env, b.env]}]", files=files)
+
+    assert project.section("services")["db"]["image"] == "db:production"
+
+
 @pytest.mark.parametrize(
     ("text", "files", "message"),
     [
@@ -67,11 +84,6 @@ def test_an_override_file_changes_what_the_first_file_includes() -> None:
             "include: [a.yml]",
             {"a.yml": "include: [b.yml]", "b.yml": "include: [a.yml]"},
             "/home/me/shop/b.yml:1: /home/me/shop/a.yml includes itself",
-        ),
-        (
-            "include: [a.yml]\nservices: {web: {image: a}}",
-            {"a.yml": "services: {web: {image: b}}"},
-            "stack.yml:1: services.web is defined here and in an included file",
         ),
         (
             "include: [a.yml]",

@@ -106,8 +106,6 @@ def test_docker_compose_reads_the_output_of_config_as_it_reads_the_files(tmp_pat
             service.pop("label_file", None)
             for mount in service.get("volumes", ()):
                 mount["bind"] = mount.get("bind", {})
-            for dependency in service.get("depends_on", {}).values():
-                dependency.pop("restart", None)
         return found["name"], found["services"]
 
     write(tmp_path, LAYERED)
