@@ -123,6 +123,12 @@ def bound_path(options: Mapping[str, str]) -> str:
     )
 
 
+def is_plain(mount: pb.Mount) -> bool:
+    """Whether the mount is a volume in the engine's own directory: without a plugin or driver options."""
+    driver = mount.volume_options.driver_config
+    return mount.type == pb.MOUNT_TYPE_VOLUME and driver.name in LOCAL_DRIVERS and not driver.options
+
+
 def is_remote(mount: pb.Mount) -> bool:
     """Whether the mount is a volume of a file server or a plugin, and so the same on every node."""
     driver = mount.volume_options.driver_config

@@ -21,6 +21,11 @@ def how_to_stop(service: str) -> str:
     return f'stop it with "swarmlet service scale {service}=0"'
 
 
+def how_to_declare(volume: str) -> str:
+    """Says how a stack's volume gets this name and no other settings, whatever its earlier files say."""
+    return f'write "!override {{name: {volume}}}" for the volume in the last Compose file'
+
+
 def how_to_copy(view: Tables, old: str, old_node_id: str, new: str, new_node_id: str) -> str:
     """Says how the data of one volume or path gets into another, so that the swarm knows it is there."""
     source = view.hostname(old_node_id) or "NODE"

@@ -2,8 +2,9 @@
 
 A slot keeps its data if the next task mounts the same volume or path, on the same node. It may also continue
 with other data that exists. Users do that on purpose: they copy the data into a volume with a new name, or
-return to the old volume after a start on an empty one. It is a loss only if a user has filled the slot's
-present volume more recently than the other one, because the change then goes back to outdated data.
+return to the old volume after a start on an empty one. It is a loss if a user has filled the slot's
+present volume more recently than the other one, because the change then goes back to outdated data. It is
+also a loss if nobody has imported, claimed or used the other volume, whose data may be unrelated.
 """
 
 from __future__ import annotations
@@ -14,17 +15,28 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.preview.change import is_stopped
-from swarmlet.manager.preview.losses.advice import COPIED_EARLY, NO_DATA, how_to_copy, how_to_pin, how_to_stop
+from swarmlet.manager.preview.losses.advice import (
+    COPIED_EARLY,
+    NO_DATA,
+    how_to_claim,
+    how_to_copy,
+    how_to_declare,
+    how_to_pin,
+    how_to_stop,
+)
 from swarmlet.manager.preview.outcome import LossTrial, Outcome
 from swarmlet.manager.preview.slots import Data, SlotData, filled_at
 from swarmlet.placement.filters import VOLUME, Pipeline
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.data.project_files import (
     archive_targets,
+    data_volumes,
     folder_names,
+    is_folder,
     is_known_as_empty,
     writable_copies,
 )
@@ -36,7 +48,14 @@ from swarmlet.rules.data.storage import (
     mounts_by_target,
     name_for,
 )
-from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path, volume_argument
+from swarmlet.rules.data.volumes import (
+    SHARED,
+    VolumeKey,
+    describe_claimed,
+    is_path,
+    is_plain,
+    volume_argument,
+)
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
 from swarmlet.store.volumes import ignores_claims, way_off_node
@@ -94,7 +113,9 @@ class _Comparison:
         is_scaled_away = successor is None and self.spec.mode.HasField("replicated")
         mounts = self._mounts(task)
         for data in slot.data:
-            if finds_data(mounts, data.name, data.target):
+            if self._gets_other_driver(data):
+                yield self._of_other_driver(data)
+            elif finds_data(mounts, data.name, data.target):
                 if not self.is_cache:
                     yield from self._of_node(slot, data, successor)
             elif data.is_unnamed and data.target not in mounts and not self.is_renamed:
@@ -266,6 +287,21 @@ class _Comparison:
                 storage_by_target[volume.target] = Storage(pb.MOUNT_TYPE_VOLUME, volume.name, volume.target)
         return storage_by_target
 
+    def _gets_other_driver(self, data: Data) -> bool:
+        """Whether a stack's plain volume keeps its name, but would be a share, a path or a plugin's."""
+        old, new = (_declared_volume(spec, data.target) for spec in (self.former, self.spec))
+        return _is_plain_own(old) and old.source == new.source and not is_plain(new)
+
+    def _of_other_driver(self, data: Data) -> pb.Loss:
+        text = f"service {self.name} would get other options for {data}, without its data"
+        remedy = f"{self._how_to_keep(data)}. Other options need a volume with another name"
+        return self._loss(pb.LOSS_KIND_EMPTY_VOLUME, text, remedy)
+
+    def _how_to_keep(self, data: Data) -> str:
+        old, new = (_declared_volume(spec, data.target) for spec in (self.former, self.spec))
+        how = f" ({how_to_declare(old.source)})" if _is_plain_own(old) and new.source else ""
+        return f"keep that mount{how}"
+
     def _of_other_mount(
         self, slot: SlotData, data: Data, task: pb.Task, mounts: dict[str, Storage]
     ) -> pb.Loss:
@@ -280,13 +316,18 @@ class _Comparison:
             # The target has changed too. Only a volume that a user has filled can stand for the data then.
             candidates = [name for name in added if filled_at(self.view, name, node_id)]
         fit = [name for name in candidates if self._has_current_data(data, name, node_id)]
+        unknown = [name for name in fit if self._is_unknown(data, name, node_id)]
         for name in fit:
-            if not self._is_stale_copy(slot, data, name, node_id):
+            if name not in unknown and not self._is_stale_copy(slot, data, name, node_id):
                 return self._risk_of_other_data(data, name, node_id)
         gets = f"would get {new} at" if new is not None else "would have no mount at"
         whose = f" of service {self.former.name}" if self.is_renamed else ""
         old = f"an {data}" if data.is_unnamed else data
         text = f"service {self.name} {gets} {data.target}, without the data in {old}{whose}"
+        if unknown:
+            claim = how_to_claim(self.view, unknown[0], node_id)
+            remedy = f"{self._how_to_keep(data)}; or choose the data in {unknown[0]} with {claim}"
+            return self._loss(pb.LOSS_KIND_EMPTY_VOLUME, text, remedy)
         text += f", which {COPIED_EARLY}" if fit else ""
         if new is not None:
             added = [new.source] if new.source in claimable_names(task) and new.source != data.name else []
@@ -302,12 +343,13 @@ class _Comparison:
             return "keep the service's name, or mount a named volume there and copy the data into it"
         if data.node_id and (node is None or node.status.state == pb.NODE_STATE_DOWN):
             return f"keep that mount until {self._host(data)} is back, or the data is restored elsewhere"
+        keep = self._how_to_keep(data)
         if not new_name:
-            return "keep that mount. If the data is another service's, first deploy the mount as read-only"
+            return f"{keep}. If the data is another service's, first deploy the mount as read-only"
         copy = how_to_copy(self.view, data.name, data.node_id, new_name, data.node_id)
         if is_running(slot.task) and self.former.mode.HasField("replicated"):
             copy = f"{how_to_stop(self.former.name)}, {copy}"
-        return f"keep that mount; or {copy}"
+        return f"{keep}; or {copy}"
 
     def _is_replaced_by_files(self, data: Data) -> bool:
         """Whether a project's files take the place of a volume to which no task has written."""
@@ -321,6 +363,14 @@ class _Comparison:
         new_at = filled_at(self.view, name, node_id)
         present_at = filled_at(self.view, data.name, data.node_id) or 0
         return new_at is not None and new_at >= present_at
+
+    def _is_unknown(self, data: Data, name: str, node_id: str) -> bool:
+        """Whether pinned data would give way to a volume that nobody has imported, claimed or used here."""
+        # A claim, which is the way out, would draw replicas that have a volume each to one node.
+        is_pinned = data.key is not None and data.key.replica == SHARED
+        is_used = any(map(has_run, self.view.tasks.find("local_volume", name)))
+        is_chosen = filled_at(self.view, name, node_id) or any(self.view.volume_claims.find("name", name))
+        return is_pinned and not (is_used or is_chosen)
 
     def _is_stale_copy(self, slot: SlotData, data: Data, name: str, node_id: str) -> bool:
         """Whether a user has copied the data into `name` while the task went on writing to the original.
@@ -455,6 +505,20 @@ class _Comparison:
         """Whether the data is on a network file system that this node mounts too."""
         node = self.view.nodes.get(node_id)
         return data.is_shared and node is not None and is_shared(node, data.name)
+
+
+def _declared_volume(spec: pb.ServiceSpec, target: str) -> pb.Mount:
+    """Returns the mount at the target if it is a volume, and no project's folder; else an empty one."""
+    for mount in spec.task_template.container_spec.mounts:
+        is_of_folder = is_folder(mount) or mount.source in data_volumes(spec.labels)
+        if mount.type == pb.MOUNT_TYPE_VOLUME and Storage.of(mount).target == target and not is_of_folder:
+            return mount
+    return pb.Mount()
+
+
+def _is_plain_own(mount: pb.Mount) -> bool:
+    """Whether a stack has made the volume, without a driver or options. An external one may have any."""
+    return STACK_LABEL in mount.volume_options.labels and is_plain(mount)
 
 
 def _node_of(task: pb.Task) -> str:

@@ -74,6 +74,8 @@ class Checkout:
     """More services."""
     top: Mapping[str, Any] = field(default_factory=dict)
     """More keys at the file's top."""
+    override: str = ""
+    """The text of a second file, for `up`."""
 
     def write(self, directory: Path) -> None:
         shutil.rmtree(directory, ignore_errors=True)
@@ -108,6 +110,8 @@ class Checkout:
             **self.top,
         }
         (directory / "compose.yaml").write_text(yaml.safe_dump(content))
+        if self.override:
+            (directory / "override.yaml").write_text(self.override)
 
 
 @dataclass(frozen=True)
@@ -174,6 +178,8 @@ class ProjectOperator(Operator):
     async def up(self, *flags: str, **edits: Any) -> None:
         folder = self._directory / edits.get("project", self.checkout.project)
         project = ["--project-directory", str(folder), "-f", str(folder / "compose.yaml")]
+        if edits.get("override", self.checkout.override):
+            project += ["-f", str(folder / "override.yaml")]
         await self._deploy(edits, "compose", *project, "up", "--pull=never", "--force", *flags)
 
     async def up_with(self, flags: list[str], **edits: Any) -> None:
