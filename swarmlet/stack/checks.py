@@ -206,11 +206,17 @@ def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service 
         if spec == current.spec:
             return
     elif view.services.by_name(requested.name) is not None:
-        raise FailedPrecondition("name conflicts with an existing service that does not belong to this stack")
+        raise FailedPrecondition(
+            "name conflicts with an existing service that does not belong to this stack: "
+            "remove that service, or choose another name"
+        )
     else:
         spec = _admitted(view, pb.Service(), pb.CreateServiceRequest(spec=requested), Scope.SETTINGS)
     if (size := spec.ByteSize()) > TRANSACTION_BYTES_MAX:
-        raise FailedPrecondition(f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}")
+        raise FailedPrecondition(
+            f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}; "
+            "move large values into configs"
+        )
 
 
 def _order_by_ports(

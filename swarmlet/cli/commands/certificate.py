@@ -134,7 +134,7 @@ def inspect_some(options: GlobalOptions, args: tuple[str, ...], template: str | 
         for entry in cached_certificates(client):
             if entry.spec.name == name:
                 return entry
-        raise CliError(f"certificate {reference} not found")
+        raise CliError(f'certificate {reference} not found: see "swarmlet certificate ls"')
 
     inspect(options, args, fetch, template=template)
 

@@ -100,7 +100,7 @@ def rm(args: tuple[str, ...], force: bool) -> None:
 
     def remove(name: str) -> None:
         if name == contexts.DEFAULT:
-            raise CliError(f'context "{name}" cannot be removed')
+            raise CliError(f'context "{name}" cannot be removed: it is built in')
         with user_errors():
             if not force:
                 contexts.choose("", name, {})

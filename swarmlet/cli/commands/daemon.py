@@ -38,7 +38,7 @@ def _import_structlog() -> None:
 def _parse_restart_grace(text: str) -> timedelta:
     grace = timedelta(microseconds=parse_positive_duration(text) // 1000)
     if grace > timedelta(hours=1):
-        raise ValueError("longer than 1h")
+        raise ValueError("must not be longer than 1h")
     return grace
 
 

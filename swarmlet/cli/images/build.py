@@ -147,7 +147,10 @@ def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:
     try:
         return list(TopologicalSorter(needs).static_order())
     except CycleError as error:
-        raise CliError(f"these builds need each other: {' -> '.join(error.args[1])}") from None
+        raise CliError(
+            f"these builds need each other: {' -> '.join(error.args[1])}; "
+            "remove one of these services from additional_contexts"
+        ) from None
 
 
 def _with_images(key: str, stack: Stack) -> Mapping[str, Any]:
@@ -156,7 +159,10 @@ def _with_images(key: str, stack: Stack) -> Mapping[str, Any]:
     contexts = dict(build.get("additional_contexts", {}))
     for name, other in service_contexts(build).items():
         if other not in stack.images:
-            raise CliError(f'the build of service {key} needs the undefined service "{other}"')
+            raise CliError(
+                f'the build of service {key} needs the undefined service "{other}": '
+                "correct its additional_contexts"
+            )
         contexts[name] = _IMAGE_CONTEXT + stack.images[other]
     return {**build, "additional_contexts": contexts}
 
@@ -169,7 +175,8 @@ def _platforms_of(key: str, build: Mapping[str, Any], of_nodes: Sequence[str]) -
     }
     if not usable:
         raise CliError(
-            f"service {key} is built for {', '.join(named)}, but the nodes are {', '.join(of_nodes)}"
+            f"service {key} is built for {', '.join(named)}, but the nodes are {', '.join(of_nodes)}: "
+            "add their platform to build.platforms, or remove that key"
         )
     return list(usable.values())
 

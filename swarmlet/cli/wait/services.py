@@ -68,7 +68,7 @@ class ServiceEvents:
         try:
             for response in self._stream:
                 self._queue.put(response)
-            self._queue.put(CliError("the daemon ended the stream"))
+            self._queue.put(CliError('the daemon ended the stream of changes: see "swarmlet service ls"'))
         except CliError as error:
             self._queue.put(error)
 

@@ -405,7 +405,7 @@ class Mounts:
             )
         if not source.exists():
             if source.is_symlink() or not may_create(mount):
-                raise CannotSend("does not exist")
+                raise CannotSend("does not exist: create it, or correct the path")
             return
         if not (source.is_dir() or source.is_file()):
             raise CannotSend("is a socket, pipe or device of this computer, which nodes cannot have")

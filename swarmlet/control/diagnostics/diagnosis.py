@@ -104,5 +104,8 @@ def _scope_of_service(view: Tables, reference: str) -> Scope:
     stored_networks = (view.networks.get(network_id) for network_id in network_ids)
     overlays = tuple(n.id for n in stored_networks if n is not None and not networks.is_node_local(n))
     if not overlays:
-        raise InvalidArgument(f"service {service.spec.name} is on no overlay network and publishes no port")
+        raise InvalidArgument(
+            f"service {service.spec.name} is on no overlay network and publishes no port: "
+            "there is nothing to diagnose"
+        )
     return Scope(overlays, service.id)

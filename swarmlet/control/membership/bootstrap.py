@@ -192,10 +192,15 @@ def address_plan(options: pb.SwarmInitRequest) -> pb.Cluster:
         if size < pool.prefixlen:
             raise InvalidArgument(f'invalid CIDR: "{text}". Subnet size is too small for pool: {size}')
         if pool.is_loopback or pool.is_multicast or pool.is_unspecified or not pool.prefixlen:
-            raise InvalidArgument(f"invalid base pool {text}: networks cannot use these addresses")
+            raise InvalidArgument(
+                f"invalid base pool {text}: networks cannot use these addresses; "
+                "choose a private range, such as 10.20.0.0/16"
+            )
         for other in pools:
             if pool.overlaps(other):
-                raise InvalidArgument(f"base pool {text} overlaps with {other}")
+                raise InvalidArgument(
+                    f"base pool {text} overlaps with {other}: give pools that share no address"
+                )
         pools.append(pool)
     cluster.default_addr_pool.extend(str(pool) for pool in pools)
     if cluster.data_path_port not in DATA_PATH_PORTS:

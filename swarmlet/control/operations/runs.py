@@ -198,7 +198,7 @@ class Runs:
             while True:
                 task = view.tasks.get(task_id)
                 if task is None or not is_to_run(task.desired_state):
-                    raise TransientError("the task was stopped before it started")
+                    raise TransientError("the task was stopped before it started: try again")
                 status, node = task.status, view.nodes.get(task.node_id)
                 is_assigned = status.state >= pb.TASK_STATE_ASSIGNED
                 if status.state == pb.TASK_STATE_READY:

@@ -43,7 +43,10 @@ async def call_node(
 async def complete_call(view: Tables, agents: AgentCaller, node_id: str, call: pb.VolumeCall) -> None:
     """Sends a node a volume call without input or output, and waits for it. Raises FailedPrecondition."""
     if not any([answer.is_done async for answer in call_node(view, agents, node_id, call)]):
-        raise FailedPrecondition(f"node {view.hostname(node_id)} did not confirm the change of {call.name}")
+        raise FailedPrecondition(
+            f"node {view.hostname(node_id)} did not confirm the change of {call.name}: "
+            'see "swarmlet volume ls", and try again'
+        )
 
 
 async def inspect_volume(view: Tables, agents: AgentCaller, node_id: str, name: str) -> pb.VolumeFacts:
@@ -94,7 +97,7 @@ def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_clai
     if not candidates:
         if cut := sorted(view.hostname(node.id) for node in view.nodes if is_cut(node.description.volumes)):
             raise NotFound(f"volume {name} may be among the unreported ones of {', '.join(cut)}: give --node")
-        raise NotFound(f"no node has a local volume {name}")
+        raise NotFound(f'no node has a local volume {name}: see "swarmlet volume ls"')
     if len(candidates) > 1:
         hostnames = ", ".join(copy.hostname for copy in candidates)
         raise InvalidArgument(f"volume {name} is on several nodes ({hostnames}): choose one with --node")
@@ -179,9 +182,12 @@ async def remove_volume(
             # A task that has no node yet, and waits for this one, needs the data too.
             users += users_of(view, VolumeKey(name, claim.spec.replica))
     if busy := sorted({task.service_name for task in users if is_occupying(task) or is_desired(task)}):
-        raise FailedPrecondition(f"{describe_claimed(name)} is in use by service {', '.join(busy)}")
+        raise FailedPrecondition(
+            f"{describe_claimed(name)} is in use by service {', '.join(busy)}: "
+            "remove the service, or its mount, first"
+        )
     if is_path(name) and not claims:
-        raise NotFound(f"path {name} has no claim on {view.hostname(node_id)}")
+        raise NotFound(f'path {name} has no claim on {view.hostname(node_id)}: see "swarmlet volume ls"')
     node = view.nodes.get(node_id)
     # The claim goes last, so it still protects the data if the node refuses or does not answer.
     if node is not None and (not claims or await _exists(view, agents, node, name)):

@@ -322,7 +322,10 @@ def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
     hostname = view.hostname(node.id)
     check_not_moving(view, key.name)
     if not can_mark(node):
-        raise FailedPrecondition(f"node {hostname} is down")
+        raise FailedPrecondition(
+            f"node {hostname} is down, so volume {key.name} cannot get new data there: bring it back, or "
+            "choose another node with --node"
+        )
     _check_target(view, key, node)
     if reason := why_never_fit(node, following_tasks(view, key)):
         raise FailedPrecondition(f"{reason}: {_PLACEMENT_ADVICE}")
@@ -368,11 +371,13 @@ def _cancel(transaction: Transaction, key: VolumeKey) -> None:
     """Marks the volume's move as cancelled. Raises FailedPrecondition without one, or if too late."""
     claim = claim_of(transaction.view, key)
     if claim is None or not is_moving(claim):
-        raise FailedPrecondition(f"volume {key.name} is not being moved")
+        raise FailedPrecondition(f"volume {key.name} is not being moved: there is nothing to cancel")
     move = claim.move
     # A replacement with an error is retried until it succeeds, so a user must be able to end it.
     if move.filled_volume and move.state != pb.VOLUME_MOVE_STATE_STOPPING and not move.error:
-        raise FailedPrecondition(f"too late: the data of volume {key.name} is being replaced")
+        raise FailedPrecondition(
+            f"too late: the data of volume {key.name} is being replaced; wait until that has ended"
+        )
     with transaction.edit(claim) as changed:
         changed.move.is_cancelled = True
 
@@ -420,7 +425,9 @@ def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
     for volume in copies_of(view, key.name):
         has_other_claim = volume.HasField("claim") and volume.claim.id != key.claim_id
         if volume.node_id == target.id and has_other_claim:
-            raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
+            raise FailedPrecondition(
+                f"another replica has its volume {key.name} on {hostname}: choose another node"
+            )
 
 
 def _refusal_reason(
@@ -482,7 +489,9 @@ async def _survey(view: Tables, agents: AgentCaller, key: VolumeKey, plan: _Move
     hostname = view.hostname(target.id)
     claim = claim_of(view, key)
     if not old.exists:
-        raise NotFound(f"node {view.hostname(source.id)} has no volume {key.name} yet")
+        raise NotFound(
+            f"node {view.hostname(source.id)} has no volume {key.name} yet: there is no data to move"
+        )
     if old.writers:
         raise FailedPrecondition(
             f"container {', '.join(old.writers)} writes to volume {key.name}: stop it first"
@@ -499,7 +508,7 @@ async def _survey(view: Tables, agents: AgentCaller, key: VolumeKey, plan: _Move
         subject = "with the others it takes" if plan.moves else "it takes"
         raise FailedPrecondition(
             f"node {hostname} has no room for volume {key.name}: {subject} {format_size(needed_bytes, 3)}, "
-            f"and {format_size(new.free_bytes, 3)} are free"
+            f"and {format_size(new.free_bytes, 3)} are free; free space there, or choose another node"
         )
     return pb.VolumeMove(
         id=earlier_id,

@@ -41,7 +41,10 @@ class AccessTokens(ControlBase):
         def create(transaction: Transaction) -> None:
             with transaction.edit(require_cluster(transaction.view)) as changed:
                 if any(token.name == other_token.name for other_token in changed.access_tokens):
-                    raise AlreadyExists(f"there is an access token {token.name} already")
+                    raise AlreadyExists(
+                        f"there is an access token {token.name} already: "
+                        f'choose another name, or run "swarmlet dashboard token rm {token.name}"'
+                    )
                 if len(changed.access_tokens) >= TOKENS_MAX:
                     raise InvalidArgument(
                         f"there are {TOKENS_MAX} access tokens: remove those that are no longer needed"
@@ -71,7 +74,9 @@ class AccessTokens(ControlBase):
             with transaction.edit(require_cluster(transaction.view)) as changed:
                 others = [token for token in changed.access_tokens if token.name != request.name]
                 if len(others) == len(changed.access_tokens):
-                    raise NotFound(f"access token {request.name} not found")
+                    raise NotFound(
+                        f'access token {request.name} not found: see "swarmlet dashboard token ls"'
+                    )
                 del changed.access_tokens[:]
                 changed.access_tokens.extend(others)
 

@@ -123,7 +123,9 @@ class Volumes(ControlBase):
                 )
             claim = claim_of(view, key)
             if claim is None:
-                raise NotFound(f"{describe_claimed(key.name)} has no claim{_of_replica(key)}")
+                raise NotFound(
+                    f'{describe_claimed(key.name)} has no claim{_of_replica(key)}: see "swarmlet volume ls"'
+                )
             for task in users_of(view, key):
                 if is_serving(view, task) and makes_claim(view, task, key.name):
                     raise FailedPrecondition(
@@ -299,7 +301,8 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
     ):
         if other.node_id == node.id and other.replica != key.replica:
             raise FailedPrecondition(
-                f"{describe_claimed(key.name)} on {hostname} belongs to replica {other.replica}"
+                f"{describe_claimed(key.name)} on {hostname} belongs to replica {other.replica}: "
+                "choose another node"
             )
     if is_forced:
         return

@@ -114,7 +114,7 @@ def running_task(view: Tables, reference: str) -> pb.Task:
         tasks = slot
     tasks = [task for task in tasks if task.status.state in _STARTED]
     if not tasks:
-        raise FailedPrecondition(f"no task of {reference} is running")
+        raise FailedPrecondition(f'no task of {reference} is running: "swarmlet service ps" shows why')
     # A task that is not healthy yet, or is being replaced, is used only if there is no other.
     # The latter comes last: on a lost node it keeps the state Running, and cannot be reached.
     return min(tasks, key=lambda t: (t.desired_state, -t.status.state, t.slot, t.node_id))
@@ -127,5 +127,7 @@ def _named_task(view: Tables, reference: str) -> pb.Task:
     except NotFound:
         raise NotFound(f"no such task or service: {reference}") from None
     if task.status.state not in _STARTED:
-        raise FailedPrecondition(f"task {task.name} is not running")
+        raise FailedPrecondition(
+            f"task {task.name} is not running: name its service instead, to use a task that runs"
+        )
     return task

@@ -195,9 +195,14 @@ def _parse_subnet(text: str) -> IPNetwork:
     if subnet.network_address != ipaddress.ip_interface(text).ip:
         raise InvalidArgument(f"ipam configuration: invalid subnet {text}: it should be {subnet}")
     if subnet.prefixlen > PREFIX_MAX[subnet.version]:
-        raise InvalidArgument(f"ipam configuration: subnet {text} is too small for a gateway and a task")
+        raise InvalidArgument(
+            f"ipam configuration: subnet {text} is too small for a gateway and a task: "
+            f"use /{PREFIX_MAX[subnet.version]} or a larger subnet"
+        )
     if subnet.is_multicast or subnet.is_loopback or subnet.is_unspecified or subnet.prefixlen == 0:
-        raise InvalidArgument(f"ipam configuration: subnet {text} cannot be used for a network")
+        raise InvalidArgument(
+            f"ipam configuration: subnet {text} cannot be used for a network: choose a private range"
+        )
     return subnet
 
 

@@ -32,7 +32,10 @@ def _check_pools(view: Tables, network: pb.Network) -> None:
             raise InvalidArgument(f"{POOL_OVERLAPS} (that of network {other.spec.name})")
         options = (other.spec.driver_configuration.options, other.driver_state.options)
         if vni and any(vni == held.get(networks.VXLAN_IDS_OPTION) for held in options):
-            raise InvalidArgument(f"vxlan id {vni} is in use by network {other.spec.name}")
+            raise InvalidArgument(
+                f"vxlan id {vni} is in use by network {other.spec.name}: "
+                "choose another id, or leave the option out"
+            )
 
 
 def _check_plugins(view: Tables, spec: pb.NetworkSpec) -> None:

@@ -90,7 +90,9 @@ def _check_own_ports(view: Tables, routed: set[_Port]) -> None:
         overlays |= {cluster.data_path_port or VXLAN_PORT for cluster in view.clusters}
         for port in overlays | {ENCRYPTED_DATA_PATH_PORT}:
             if (pb.PORT_PROTOCOL_UDP, port) in routed:
-                raise InvalidArgument(f"port '{port}' is already in use by the cluster's overlay networks")
+                raise InvalidArgument(
+                    f"port '{port}' is already in use by the cluster's overlay networks; publish another one"
+                )
     if pb.PORT_PROTOCOL_TCP not in protocols:
         return
     for node in view.nodes.find("manager", True):

@@ -313,7 +313,10 @@ def _validate_gates(spec: pb.ServiceSpec) -> None:
     """Validates the rollout's canary and pre_start steps. Raises InvalidArgument."""
     canary, steps = spec.canary, spec.pre_start.steps
     if is_job(spec.mode) and (canary.tasks or steps):
-        raise InvalidArgument("jobs have no rollouts, and so neither a canary nor pre_start")
+        raise InvalidArgument(
+            "jobs have no rollouts, and so neither a canary nor pre_start: "
+            f"remove these settings from job {spec.name}"
+        )
     for option, duration_ns in (
         ("update-canary-wait", canary.wait_ns),
         ("pre-start-timeout", spec.pre_start.timeout_ns),

@@ -146,7 +146,10 @@ def translate_with(
     except SwarmletError:
         application, translation = attempt(keys)
     if lost := lost_variables(client, application, keys, swarm.services).emptied:
-        raise CliError(f"they need variables that are not set here: {', '.join(lost)}")
+        raise CliError(
+            f"the files need variables that are not set here: {', '.join(lost)}; set them, or bring the .env "
+            "file that the project was deployed with"
+        )
     return application, translation, swarm
 
 

@@ -206,7 +206,7 @@ class Connection:
         outputs = self._client.stream(method, send_request, may_repeat=lambda: not self._has_started.is_set())
         first = next(outputs, None)
         if first is None:
-            raise CliError("the command did not start")
+            raise CliError("the command did not start, because the daemon ended the connection: run it again")
         on_start()
         with self._terminal(is_raw=first.started.tty and self._request.spec.stdin):
             self._has_started.set()
@@ -223,7 +223,10 @@ class Connection:
                 if self._is_detached:
                     return 0
                 raise
-        raise CliError("the connection to the command was lost")
+        raise CliError(
+            "the connection to the command was lost, "
+            "so its result is unknown: check what it did before you run it again"
+        )
 
     def _requests(self, has_started: threading.Event, file: IO[bytes] | None) -> Iterator[Request]:
         """Yields the initial request, and then input and terminal resizes.

@@ -113,7 +113,7 @@ def _read_pem_file(path: str, what: str) -> bytes:
         reason = error.strerror if isinstance(error, OSError) else "not a path"
         raise CliError(f"cannot read the CA {what} from {path}: {reason}") from None
     if len(data) > FILE_BYTES_MAX:
-        raise CliError(f"{path} is too large to be a CA {what}")
+        raise CliError(f"{path} is too large to be a CA {what}: give a PEM file that holds only the {what}")
     try:
         data = decode(data, path).encode()
     except ValueError:

@@ -203,7 +203,10 @@ def _set_router(spec: pb.ClusterSpec, flags: dict[str, Any]) -> None:
         kept_constraints = {"".join(constraint.split()): constraint for constraint in spec.router.constraints}
         for constraint in flags["router_constraint_rm"]:
             if kept_constraints.pop("".join(constraint.split()), None) is None:
-                raise CliError(f"the router has no constraint {constraint}")
+                raise CliError(
+                    f"the router has no constraint {constraint}; "
+                    f"it has {', '.join(spec.router.constraints) or 'none'}"
+                )
         spec.router.constraints[:] = sorted({*kept_constraints.values(), *flags["router_constraint_add"]})
 
 

@@ -105,7 +105,7 @@ def _fetch(client: Client) -> tuple[pb.BackupHeader, bytes, list[str]]:
     except CallFailed as error:
         raise client.explain(error) from None
     if len(state) != header.payload_bytes:
-        raise CliError("the backup arrived incomplete")
+        raise CliError("the backup arrived incomplete: run the command again")
     return header, bytes(state), warnings
 
 
@@ -261,7 +261,9 @@ def _current_unlock_key(client: Client) -> bytes:
 
     key = get_unlock_key(client)
     if not key:
-        raise CliError("no unlock key is set")
+        raise CliError(
+            "no unlock key is set, because autolock is off: leave out --unlock-key, and give a passphrase"
+        )
     return unlockkey.from_text(key)
 
 

@@ -174,7 +174,7 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
             if copy.name == name
         ]
         if not copies:
-            raise CliError(f"no node has a local volume {name}")
+            raise CliError(f'no node has a local volume {name}: see "swarmlet volume ls"')
         # The one that services use comes first.
         first, *others = sorted(
             copies,

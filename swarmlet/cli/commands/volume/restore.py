@@ -253,7 +253,7 @@ def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb
         if has_ended:
             return {claim.spec.name: claim.move for claim in claims}
         time.sleep(POLL_SECONDS)
-    raise CliError("the volume is still being replaced")
+    raise CliError('the volume is still being replaced: "swarmlet volume ls" shows when that has ended')
 
 
 def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:

@@ -64,7 +64,7 @@ def write_export(
             warn(filter(None, [response.warning]), "WARNING: ")
             file.write(response.data)
         if not is_done:
-            raise CliError("the export was interrupted: the archive is incomplete")
+            raise CliError("the export was interrupted: the archive is incomplete; run the command again")
 
 
 @click.command(
@@ -85,7 +85,9 @@ def import_archive(
         if response.is_done:
             click.echo(name)
             return
-    raise CliError("the import was interrupted")
+    raise CliError(
+        f'the import was interrupted: run it again, unless "swarmlet volume ls" shows volume {name}'
+    )
 
 
 @click.command(
