@@ -54,7 +54,7 @@ def _short_device(text: str) -> dict[str, str]:
     """Parses the short syntax `SOURCE[:TARGET[:PERMISSIONS]]`."""
     source, *rest = text.split(":")
     if len(rest) > 2:
-        raise ValueError("too many colons")
+        raise ValueError("too many colons: write SOURCE[:TARGET[:PERMISSIONS]]")
     return {"source": source, "target": source, **dict(zip(("target", "permissions"), rest, strict=False))}
 
 

@@ -295,7 +295,7 @@ class Reader:
         paths = [Path(absolute(file.directory, path)) for path in include["path"]]
         directory = Path(absolute(file.directory, include.get("project_directory", str(paths[0].parent))))
         if repeated := next((path for path in paths if path in self.including), None):
-            raise ComposeError(f"{repeated} includes itself")
+            raise ComposeError(f"{repeated} includes itself: remove the include that leads back to it")
         if len(self.included) + len(paths) > INCLUDED_MAX:
             raise ComposeError(f"more than {INCLUDED_MAX} files are included")
         variables = Variables(self.variables, self.budget)
@@ -346,7 +346,9 @@ class Reader:
         origin = self._extended_file(file, extended["file"]) if extended.get("file") else file
         desired = extended["service"]
         if (origin.document.name, desired) in heirs:
-            raise file.document.error(path, f"service {name} extends itself")
+            raise file.document.error(
+                path, f"service {name} extends itself: remove the extends that leads back to it"
+            )
         if desired not in origin.content.get("services", {}) and desired not in origin.included_services:
             text = f'cannot extend service "{desired}" in {origin.document.name}: service not found'
             raise file.document.error(path, text)

@@ -129,7 +129,8 @@ def test_a_service_inherits_the_settings_that_it_extends() -> None:
     [
         (
             "{a: {extends: b}, b: {extends: a}}",
-            "stack.yml:1: service b extends itself\nstack.yml:1: service a extends itself",
+            "stack.yml:1: service b extends itself: remove the extends that leads back to it\n"
+            "stack.yml:1: service a extends itself: remove the extends that leads back to it",
         ),
         ("{a: {extends: b}}", 'stack.yml:1: cannot extend service "b" in stack.yml: service not found'),
         (

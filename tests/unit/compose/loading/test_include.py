@@ -83,7 +83,8 @@ def test_the_later_env_file_of_an_include_wins() -> None:
         (
             "include: [a.yml]",
             {"a.yml": "include: [b.yml]", "b.yml": "include: [a.yml]"},
-            "/home/me/shop/b.yml:1: /home/me/shop/a.yml includes itself",
+            "/home/me/shop/b.yml:1: /home/me/shop/a.yml includes itself: "
+            "remove the include that leads back to it",
         ),
         (
             "include: [a.yml]",
