@@ -168,7 +168,8 @@ class _Ports(Ports):
 
     def extend(self, base: list[dict[str, Any]], override: list[dict[str, Any]]) -> list[dict[str, Any]]:
         def key(port: dict[str, Any]) -> Hashable:
-            return port.get("host_ip"), port.get("published"), port.get("target"), port.get("protocol", "tcp")
+            address = port.get("host_ip", "0.0.0.0")
+            return address, port.get("published"), port.get("target"), port.get("protocol", "tcp")
 
         return [*{key(port): port for port in (*base, *override)}.values()]
 

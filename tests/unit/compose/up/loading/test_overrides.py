@@ -34,6 +34,7 @@ def test_a_repeated_volume_keeps_its_settings(tmp_path, base, later, merged):
     ("base", "later", "merged"),
     [
         ("ports: [80]", "ports: !reset []", {}),
+        ("ports: [{target: 80, host_ip: 0.0.0.0}]", "ports: [{target: 80}]", {"ports": [{"target": 80}]}),
         ("read_only: true", "read_only: false", {}),
         ("command: a", "command: null", {}),
         ("user: a, environment: [A=1]", "user: , environment: ", {"user": "a", "environment": {"A": "1"}}),
