@@ -229,7 +229,7 @@ async def test_status_reports_no_problems_only_once_slow_starters_are_ready(site
 
     await site.run(site.case["command"])
     await asyncio.sleep(12)
-    verdict, *under_way = (await site.output("status")).splitlines()
+    verdict, *under_way = (await site.output("status")).partition("\n\nNote: ")[0].splitlines()
 
     assert verdict.startswith("No problem so far")
     assert under_way == [f"Under way: {site.case['line']}"]
