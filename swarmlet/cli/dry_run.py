@@ -17,18 +17,31 @@ if TYPE_CHECKING:
 CHANGED = 2
 """The exit status with `--exit-code`; 1 is an error."""
 
-dry_run_flags = together(
+_preview_flags = together(
     BoolFlag.option("--dry-run", help="Show what would change, and change nothing"),
     BoolFlag.option("--exit-code", help=f"With --dry-run: exit with {CHANGED} if anything would change"),
+)
+dry_run_flags = together(
+    _preview_flags,
     click.option("--format", "template", metavar="string", help="With --dry-run: 'json' or a Go template"),
 )
+result_flags = together(
+    _preview_flags,
+    click.option(
+        "--format", "template", metavar="string", help="'json' for the result; with --dry-run also a template"
+    ),
+)
+"""Those of `dry_run_flags`, for a command that can also print the result of a real change."""
 
 
-def check_dry_run_flags(flags: Mapping[str, Any]) -> None:
+def check_dry_run_flags(flags: Mapping[str, Any], *, has_result: bool = False) -> None:
     """Raises CliError for dry-run flags without --dry-run: whoever gives them expects no change."""
-    for flag, key in (("--exit-code", "exit_code"), ("--format", "template")):
-        if flags[key] not in (None, False) and not flags["dry_run"]:
-            raise CliError(f"{flag} can only be used with --dry-run")
+    if flags["dry_run"]:
+        return
+    if flags["exit_code"]:
+        raise CliError("--exit-code can only be used with --dry-run")
+    if flags["template"] is not None and not (has_result and flags["template"] == "json"):
+        raise CliError(f"--format can only be used with --dry-run{', or as --format json' * has_result}")
 
 
 def show_preview(preview: Preview, flags: Mapping[str, Any]) -> None:

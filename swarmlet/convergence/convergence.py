@@ -102,11 +102,13 @@ class Convergence:
         self._awaited = ""
         self._stalled_since: float | None = None
         self._histories: dict[Key, SlotHistory] = {}
-        self._has_rolled = False
+        self._has_rolled = goal.has_rolled
         self._step = ""
         self._has_stopped_tasks = False
         self._lost_before: set[Key] = set()
         """The slots that had lost their nodes when the wait began."""
+        self._outdated_slots: set[Key] = set()
+        """The slots in which a task from before the change was seen to run."""
         self._cause = ""
         """Why the update was paused or rolled back."""
 
@@ -119,6 +121,10 @@ class Convergence:
     def has_failed(self) -> bool:
         """Whether the update was paused, or is being rolled back."""
         return bool(self._cause)
+
+    @property
+    def update_state(self) -> pb.UpdateState.ValueType:
+        return (self._service or self._change).update_status.state
 
     @property
     def name(self) -> str:
@@ -140,6 +146,11 @@ class Convergence:
         failed = (task for task in tasks if _has_failed_with_log(task))
         return max(failed, key=lambda task: (not task.status.interrupted, age_order(task)), default=None)
 
+    def replaced(self, status: ConvergenceStatus) -> list[Slot]:
+        """Returns the slots in which a task of the change, or of its rollback, has taken over."""
+        slots = (slot for key, slot in status.slots.items() if key in self._outdated_slots and slot.is_up)
+        return [slot for slot in slots if slot.task.spec_version.index >= self._change.spec_version.index]
+
     def take(self, event: pb.WatchEvent) -> None:
         """Applies a watch event, unless it is another service's.
 
@@ -153,6 +164,8 @@ class Convergence:
                     self._tasks.pop(task.id, None)
                 else:
                     self._tasks[task.id] = task
+                    if is_running(task) and task.spec_version.index < self._change.spec_version.index:
+                        self._outdated_slots.add(slot_of(task))
             case "service" if event.object.service.id == self.service_id:
                 if is_gone:
                     raise NotConverged(f"service {self.name} was removed")
@@ -263,7 +276,7 @@ class Convergence:
             self._step, self._progress_at = step, now
         if self._timeout.is_for_all and now - self._progress_at >= self._timeout.seconds:
             reasons = {step or "pre_start has not begun": [f"service {self.name}"]}
-            raise GaveUp(self.name, reasons, self._timeout, is_new=not service.HasField("previous_spec"))
+            raise GaveUp(self.name, reasons, self._timeout, is_new=not self._offers_rollback(service))
         return ConvergenceStatus(service, {}, 0, gate=step, is_before_start=True)
 
     def _check_rollout(self, service: pb.Service) -> None:
@@ -275,9 +288,11 @@ class Convergence:
         is_own = before.state in ROLLED_BACK and before.started_at == status.started_at
         was_rolled_back = status.state in ROLLED_BACK and is_later and not is_own
         if was_rolled_back or status.state in PAUSED:
-            self._cause = self._cause or self._cause_of(status)
+            message = status.failure if was_rolled_back and status.failure else status.message
+            self._cause = self._cause or self._with_name(message)
         if status.state == pb.UPDATE_STATE_PAUSED:
-            raise NotConverged(f"{self._cause}{_output_suffix(status)}{_remedy_for_pause(service)}")
+            remedy = "The update is paused" if self._goal.is_undone_on_failure else _remedy_for_pause(service)
+            raise NotConverged(f"{self._cause}{_output_suffix(status)}{remedy}")
         if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
             raise NotConverged(
                 f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
@@ -303,10 +318,10 @@ class Convergence:
         new = [task for task in self._tasks.values() if task.spec_version == service.spec_version]
         return is_stalled and {bool(task.takes_place_of) for task in new if is_awaited(task)} == {True}
 
-    def _cause_of(self, status: pb.UpdateStatus) -> str:
-        """Returns why the update failed: the managers' message, with the service's name in front once."""
-        has_name = status.message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: "))
-        return status.message if has_name else f"service {self.name}: {status.message}"
+    def _with_name(self, message: str) -> str:
+        """Returns the managers' message with the service's name in front, once."""
+        has_name = message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: "))
+        return message if has_name else f"service {self.name}: {message}"
 
     def _compute_status(
         self, service: pb.Service, now: float, *, of_all_revisions: bool
@@ -593,8 +608,11 @@ class Convergence:
         elif (update_wait := status.service.update_status.wait).is_stall:
             slow = [(f"service {self.name}", " ".join(update_wait.reasons))]
         reasons = together(slow or pairs) or {"its tasks have not been created": [f"service {self.name}"]}
-        can_go_back = self._goal.is_changed and status.service.HasField("previous_spec")
-        raise GaveUp(self.name, reasons, self._timeout, is_new=not can_go_back)
+        raise GaveUp(self.name, reasons, self._timeout, is_new=not self._offers_rollback(status.service))
+
+    def _offers_rollback(self, service: pb.Service) -> bool:
+        is_left_to_user = self._goal.is_changed and not self._goal.is_undone_on_failure
+        return is_left_to_user and service.HasField("previous_spec")
 
     def _troubled_since(self, status: ConvergenceStatus) -> Iterator[float]:
         """Yields the start of the wait timeout for each slot to which it applies."""

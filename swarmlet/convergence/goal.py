@@ -43,6 +43,10 @@ class Goal:
     """Whether others wait for its tasks to complete, even if it is not a job."""
     accepts_pause: bool = False
     """Whether the command, like `scale`, asks for no revision, so that an earlier failure is not its own."""
+    has_rolled: bool = False
+    """Whether its update had ended before the wait began."""
+    is_undone_on_failure: bool = False
+    """Whether the command itself rolls back, so that a user's rollback would restore the bad release."""
 
     def with_stored_spec(self, stored: pb.Service) -> Goal:
         """Returns the goal with the spec of `stored`, if that is the version that the command wrote.

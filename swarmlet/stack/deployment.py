@@ -80,11 +80,16 @@ class Deployment:
         self._ids = dict(plan.ids)
         self._moving = sorted({route_name(move.route) for move in plan.moves})
         self._other_users = {change.key for change in plan.other_users}
+        # Docker's `stack deploy` names unchanged services too. If all are, that would mislead.
+        has_changes = any(change.starts_rollout for change in plan.services)
+        self._names_all = plan.is_deployment and not plan.stack.is_project and has_changes
         self.pending = {change.key: change for change in (*plan.services, *plan.other_users)}
         """The services that have not been reached."""
-        self._identity = pb.Deployment()
+        self.identity = pb.Deployment()
         self.has_revised = False
         """Whether it has given an existing service a new revision."""
+        self.removed: list[str] = []
+        """The names of the services that it has removed."""
         self.refused: dict[str, str] = {}
         """By key, why services were not deployed: what they depend on has not come up."""
 
@@ -103,7 +108,7 @@ class Deployment:
                 self._progress.warn(warning)
         for payload in plan.payloads:
             self._ids[payload.kind, payload.spec.name] = await self._store(payload)
-        self._identity = identify_deployment(map(self._spec_of, plan.services))
+        self.identity = identify_deployment(map(self._spec_of, plan.services))
         # Before the services, which may need their ports.
         for service in plan.removed:
             if not self._moves_from(service, Handover.REMOVED):
@@ -176,6 +181,7 @@ class Deployment:
         self._progress.report(f"Removing service {service.spec.name}")
         with _failing_to(f"remove service {service.spec.name}"), suppress(NotFound):
             await self._cluster("remove_service", service_id=service.id)
+        self.removed.append(service.spec.name)
 
     async def _create(self, kind: str, spec: Any, **fields: Any) -> Any:
         """Reports and sends the request that creates an object of this kind; returns the response."""
@@ -267,8 +273,7 @@ class Deployment:
         else:
             if change.revision:
                 self._progress.report(f"Rolling back service {spec.name} to revision {change.revision}")
-            elif change.starts_rollout or (self._plan.is_deployment and not self._plan.stack.is_project):
-                # Docker's `stack deploy` names unchanged services too.
+            elif change.starts_rollout or self._names_all:
                 self._progress.report(f"Updating service {spec.name} (id: {service.id})")
             if self._needs_update(change, service):
                 with _failing_to(f"update service {spec.name}"):
@@ -322,7 +327,7 @@ class Deployment:
         if not self._plan.is_deployment:
             return options | {"rollback": "revision" if change.revision else "", "revision": change.revision}
         record = pb.Deployment(stack=stack.name, is_project=stack.is_project, commit=stack.commit)
-        record.MergeFrom(self._identity)
+        record.MergeFrom(self.identity)
         record.removed.extend(service.spec.name for service in self._plan.removed[:_REMOVED_MAX])
         record.is_partial = self._plan.is_partial
         # A later update of the service, which only takes routes from it, is followed by no restart.

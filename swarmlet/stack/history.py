@@ -101,7 +101,7 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
         if revision.deployment.stack == stack:
             if (
                 not deployments
-                or not _repeats(revision.deployment, deployments[-1][0][1].deployment)
+                or not repeats(revision.deployment, deployments[-1][0][1].deployment)
                 or name in edited
             ):
                 deployments.append([])
@@ -218,7 +218,7 @@ async def removal_order(
         rest = [service for service in rest if service.spec.name in needed]
 
 
-def _repeats(later: pb.Deployment, earlier: pb.Deployment) -> bool:
+def repeats(later: pb.Deployment, earlier: pb.Deployment) -> bool:
     """Whether the later deployment has only specs that the earlier one had, too."""
     is_part = bool(later.spec_digests) and set(later.spec_digests) <= set(earlier.spec_digests)
     return is_part or later.id == earlier.id

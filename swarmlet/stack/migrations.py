@@ -34,7 +34,7 @@ def is_migration(history: ServiceHistory, number: int, tasks: Sequence[pb.Task])
     policy = spec.task_template.restart_policy
     if policy.condition not in (pb.RESTART_CONDITION_NONE, pb.RESTART_CONDITION_ON_FAILURE):
         return False
-    slots = group_slots(_tasks_of(history.service, spec, tasks))
+    slots = group_slots(tasks_of(history.service, spec, tasks))
     return bool(slots) and all(slot.last.status.state == pb.TASK_STATE_COMPLETE for slot in slots)
 
 
@@ -45,7 +45,7 @@ def plan_migration(service: pb.Service, tasks: Sequence[pb.Task]) -> tuple[pb.Se
     because that could leave the data half migrated.
     """
     name = service.spec.name
-    attempts = _tasks_of(service, service.spec, tasks)
+    attempts = tasks_of(service, service.spec, tasks)
     if has_exited(service, tasks) or all(task.desired_state == pb.TASK_STATE_REMOVE for task in attempts):
         return None, f"service {name} runs once, and is not run again: what it did to data stays"
     if is_global(service.spec.mode):
@@ -64,7 +64,7 @@ def plan_migration(service: pb.Service, tasks: Sequence[pb.Task]) -> tuple[pb.Se
     )
 
 
-def _tasks_of(service: pb.Service, spec: pb.ServiceSpec, tasks: Sequence[pb.Task]) -> list[pb.Task]:
+def tasks_of(service: pb.Service, spec: pb.ServiceSpec, tasks: Sequence[pb.Task]) -> list[pb.Task]:
     """Returns the service's tasks that were made from this version of its spec."""
     revision = Revision(pb.Service(spec=spec), lambda _: None)
     return [

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.updatestate import ROLLED_BACK, is_rolling_back
+from swarmlet.api.errors import Conflict, FailedPrecondition, NotFound
+from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED, is_rolling_back
 from swarmlet.control.changes.revision_changes import (
     changes_between,
     is_same_revision,
@@ -16,7 +17,9 @@ from swarmlet.control.changes.revision_changes import (
     scale_spec_like,
 )
 from swarmlet.control.resources.revisions import number_before, with_present_safeguards
+from swarmlet.rules.data.data_directories import is_known_database
 from swarmlet.rules.data.writers import rollout_configs, second_writer_refusal, stop_first_flags
+from swarmlet.rules.services.updates import has_succeeded, last_good_spec
 from swarmlet.stack.history import (
     Histories,
     PastDeployment,
@@ -25,6 +28,7 @@ from swarmlet.stack.history import (
     matters,
     past_deployments,
     read_histories,
+    repeats,
     truncated_histories,
 )
 from swarmlet.stack.migrations import is_migration, plan_migration
@@ -87,14 +91,17 @@ def rollback_target(
 
 
 async def plan_rollback(
-    cluster: Cluster, stack: str, steps: int, *, force: bool
+    cluster: Cluster, stack: str, steps: int, *, force: bool, failed: pb.Deployment | None = None
 ) -> tuple[DeploymentPlan, State]:
     """Plans to undo the last `steps` deployments; the plan's warnings say what stays. Raises SwarmletError.
 
     A rollback is no deployment, so running it again only completes it. `force` also undoes later changes.
+    `failed` is a deployment that undoes itself. It has to be the last one, and leaves its updated databases.
     """
     histories = await read_histories(cluster, stack)
     deployments = past_deployments(stack, histories)
+    if failed is not None and not (deployments and repeats(failed, deployments[-1][0][1].deployment)):
+        raise FailedPrecondition(f'it is not the last deployment in "swarmlet stack history {stack}"')
     if not 0 < steps <= len(deployments):
         raise FailedPrecondition(
             f"cannot undo {steps} of the {len(deployments)} recorded deployments of stack {stack}. Those by "
@@ -145,6 +152,11 @@ async def plan_rollback(
                 is_stopping = True
         elif not number:
             continue
+        elif failed is not None and _is_updated_database(histories[name], number):
+            notes.append(
+                f"database {name} keeps its new version, since the earlier one may not open its files now. "
+                f'If it can, "swarmlet service rollback --to {number} {name}" goes back'
+            )
         elif target is None or target.obstacle:
             obstacle = "it is no longer in the history" if target is None else target.obstacle
             problems.append(f"service {name} cannot go back to revision {number}: {obstacle}")
@@ -195,6 +207,40 @@ async def plan_rollback(
     except FailedPrecondition as error:
         raise FailedPrecondition("\n".join([str(error), *_taken_ports(added, specs)])) from None
     return replace(plan, warnings=[head, *notes]), state
+
+
+def has_release(plan: DeploymentPlan) -> bool:
+    """Whether the plan adds a service, or brings or resumes a change that a rollback undoes.
+
+    Scaling and restarts count as a part of the deployment before them, which they must not undo.
+    """
+    for change in (*plan.services, *plan.other_users):
+        if change.current is None:
+            return True
+        requested, is_unfinished = change.requested, change.current.update_status.state in UNFINISHED
+        requested.task_template.container_spec.ClearField("pull_auth")
+        before = last_good_spec(change.current) if is_unfinished else change.current.spec
+        if matters(changes_between(pb.ServiceRevision(spec=before), pb.ServiceRevision(spec=requested))):
+            return True
+    return False
+
+
+async def dismiss_failures(cluster: Cluster, plan: DeploymentPlan) -> None:
+    """Ends the warnings about services that had gone back by themselves before the stack's rollback."""
+    for change in plan.services:
+        with suppress(Conflict, NotFound):
+            service = (await cluster("get_service", reference=change.spec.name)).service
+            status = service.update_status
+            if status.failure and status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
+                await cluster(
+                    "update_service", service_id=service.id, version=service.version.index, spec=service.spec
+                )
+
+
+def _is_updated_database(history: ServiceHistory, number: int) -> bool:
+    """Whether the service is a database that has taken over with a later revision than `number`."""
+    is_in_effect = any(revision.number > number for revision in history.deployments)
+    return is_known_database(history.service.spec) and is_in_effect and has_succeeded(history.service)
 
 
 def _taken_ports(added: Iterable[pb.ServiceSpec], specs: Iterable[pb.ServiceSpec]) -> Iterator[str]:

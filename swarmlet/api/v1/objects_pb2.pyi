@@ -4814,18 +4814,24 @@ class PushedImageSpec(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     VARIANTS_FIELD_NUMBER: _builtins.int
+    LOCAL_NAMES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     @_builtins.property
     def variants(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageVariant]: ...
+    @_builtins.property
+    def local_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What users have called it in their own engines: the first name, and the latest ones."""
+
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         variants: _abc.Iterable[Global___ImageVariant] | None = ...,
+        local_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "variants", b"variants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_names", b"local_names", "name", b"name", "variants", b"variants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

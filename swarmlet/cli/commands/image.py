@@ -20,6 +20,7 @@ _HEADERS = {
     "PushedSince": "PUSHED",
     "Nodes": "NODES",
     "Services": "SERVICES",
+    "PushedAs": "PUSHED AS",
 }
 
 
@@ -70,6 +71,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
                 "PushedSince": f"{human_duration(age)} ago" if variants else "",
                 "Nodes": ", ".join(entry.hostnames),
                 "Services": ", ".join(entry.services),
+                "PushedAs": ", ".join(entry.image.spec.local_names),
             }
         )
     write_rows(rows, _HEADERS, template=template)

@@ -23,7 +23,7 @@ from swarmlet.cli.output.screen import Display
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, DaemonError
 from swarmlet.client.requests import warn
-from swarmlet.registry.reference import ImageReference
+from swarmlet.registry.reference import ImageReference, with_tag
 from swarmlet.transport.ttrpc.blocking import StatusCode
 from swarmlet.util.quantities import format_size
 
@@ -113,7 +113,9 @@ def spec_of(image: str, variants: Sequence[Variant]) -> pb.PushedImageSpec:
     if len(repository) > _REPOSITORY_LENGTH_MAX:
         raise CliError(f"the name of image {image} is longer than {_REPOSITORY_LENGTH_MAX} characters")
     messages = [variant.to_message() for variant in variants]
-    return pb.PushedImageSpec(name=pushed_name(repository, messages), variants=messages)
+    return pb.PushedImageSpec(
+        name=pushed_name(repository, messages), variants=messages, local_names=[with_tag(image)]
+    )
 
 
 def push(

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import click
@@ -17,6 +18,7 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.pushed_images import PUSH_AGAIN, is_pushed, repository_of
+from swarmlet.cli.values import familiar_image
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
 from swarmlet.client.registry_auth import registry_auth
@@ -26,6 +28,8 @@ from swarmlet.registry.logins import login_for
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
 from swarmlet.registry.reference import ImageReference, have_same_registry, with_tag
 from swarmlet.rules.services.unpinned_images import is_unpinned, misses_rebuild, rebuild_warning
+
+_HASH_LENGTH = 7
 
 
 @dataclass
@@ -43,6 +47,26 @@ class Lookup:
     @property
     def warnings(self) -> list[str]:
         return [self.warning] if self.warning else warnings_of([self.found])
+
+
+class LocalNames:
+    """Names images as users do: a pushed one by the name that it had in their own engine."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    @cached_property
+    def _by_image(self) -> dict[str, Sequence[str]]:
+        return {entry.image.spec.name: entry.image.spec.local_names for entry in list_images(self._client)}
+
+    def describe(self, spec: pb.ServiceSpec) -> str:
+        """Returns the service's image; a pushed one with a part of its hash, as builds share a name."""
+        image, in_file = spec.task_template.container_spec.image, spec.labels.get(IMAGE_LABEL, "")
+        if not is_pushed(image):
+            return familiar_image(image)
+        names = self._by_image.get(image) or [repository_of(image)]
+        name = with_tag(in_file) if in_file and with_tag(in_file) in names else names[0]
+        return f"{name}@{image.rpartition(':')[2][:_HASH_LENGTH]}"
 
 
 def resolve(client: Client, lookup: Lookup, *, send_request: bool) -> None:

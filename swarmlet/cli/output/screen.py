@@ -40,6 +40,9 @@ class Display:
         """Sets a line's final text; the line may then make room for others."""
         self.show(name, text)
 
+    def log(self, name: str, text: str) -> None:
+        """Prints a line only in logs, for progress that a terminal shows as a bar."""
+
     def close(self) -> None:
         """Leaves the cursor below the last line, and all lines as they are: other output may follow."""
 
@@ -74,6 +77,9 @@ class PlainDisplay(Display):
         if is_countdown and last_text is not None and last_text.partition(" ")[0] == text.partition(" ")[0]:
             return
         self._lines[name] = text
+        self.log(name, text)
+
+    def log(self, name: str, text: str) -> None:
         self._out.write(f"{_labelled(name, text)}\n")
         self._out.flush()
 

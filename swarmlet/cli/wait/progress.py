@@ -10,6 +10,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.output.screen import Display, display_for
+from swarmlet.cli.wait.result import CommandResult
 from swarmlet.cli.wait.services import PendingService, ServiceWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.client.client import Client
@@ -44,25 +45,41 @@ def wait_for_services(
     timeout: WaitTimeout | None,
     quiet: bool = False,
     accepts_pause: bool = False,
+    result: CommandResult | None = None,
 ) -> None:
     """Waits until the services have converged, and shows their progress. `changes` come from the responses.
 
     Raises CliError with the reasons of those that do not converge, and ends the command
     with status 130 when the user stops waiting (Ctrl-C).
     """
-    if not changes:
-        return
-    see = "service ps " + " ".join(change.spec.name or change.id for change in changes)
+    if changes:
+        goals = [Goal(change, accepts_pause=accepts_pause) for change in changes]
+        wait_for_goals(client, goals, timeout=timeout, quiet=quiet, result=result or CommandResult())
+
+
+def wait_for_goals(
+    client: Client,
+    goals: Sequence[Goal],
+    *,
+    timeout: WaitTimeout | None,
+    quiet: bool,
+    result: CommandResult,
+    others: Sequence[str] = (),
+    awaits_start: bool = False,
+) -> None:
+    """Like `wait_for_services`. `others` are further errors, and `awaits_start` is that of `PortWaiter`."""
+    see = "service ps " + " ".join(goal.service.spec.name or goal.service.id for goal in goals)
     display = display_for(quiet=quiet)
-    draw = drawing(display, is_alone=len(changes) == 1)
-    with may_be_left(see), ServiceWaiter(client, timeout, see=see) as waiting:
-        for change in changes:
-            waiting.add(Goal(change, accepts_pause=accepts_pause))
+    draw = drawing(display, is_alone=len(goals) == 1)
+    with may_be_left(see), ServiceWaiter(client, timeout, see=see, awaits_start=awaits_start) as waiting:
+        for goal in goals:
+            waiting.add(goal)
         try:
             waiting.until(lambda: all(awaited.is_over for awaited in waiting.services.values()), draw)
         finally:
             display.close()
-        waiting.conclude(quiet=quiet)
+            result.record(client, waiting)
+        waiting.conclude(others, quiet=quiet)
 
 
 def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], None]:
@@ -109,8 +126,9 @@ def _drawing_one(display: Display) -> Callable[[PendingService], None]:
 
 
 def _drawing_many(display: Display) -> Callable[[PendingService], None]:
-    """Returns a callback that draws one progress line per service."""
+    """Returns a callback that draws one progress line per service, and logs each replaced replica."""
     drawn: set[str] = set()
+    logged_task_ids: set[str] = set()
 
     def draw(awaited: PendingService) -> None:
         if awaited.outlook is None:
@@ -124,8 +142,13 @@ def _drawing_many(display: Display) -> Callable[[PendingService], None]:
         drawn.add(awaited.name)
         if awaited.error is not None:
             display.settle(awaited.name, "not converged")
-        else:
-            draw_service(display, awaited.name, awaited.outlook)
+            return
+        status, verb = awaited.outlook, "rolled back" if awaited.convergence.rollback_spec else "replaced"
+        for slot in awaited.convergence.replaced(status):
+            if slot.task.id not in logged_task_ids:
+                logged_task_ids.add(slot.task.id)
+                display.log(slot.name, f"{verb} ({status.up}/{status.total})")
+        draw_service(display, awaited.name, status)
 
     return draw
 

@@ -9,7 +9,8 @@ from typing import Any, TypeVar
 
 import click
 
-from swarmlet.cli.framework.command import Flag
+from swarmlet.cli.framework.command import Choice, Flag
+from swarmlet.cli.framework.flags import quiet_flag, together
 from swarmlet.cli.values import DURATION, parse_positive_duration
 from swarmlet.client.errors import INTERRUPTED
 from swarmlet.convergence.timeout import WaitTimeout
@@ -32,6 +33,16 @@ def wait_timeout_flag(function: Decorated) -> Decorated:
     """Adds `--wait-timeout`, as `wait_timeout`: a WaitTimeout, or None when not given."""
     kind = Flag("duration", parse_wait_timeout, DURATION)
     return click.option("--wait-timeout", type=kind, help=WAIT_TIMEOUT_HELP)(function)
+
+
+wait_flags = together(
+    click.option(
+        "--format", "template", type=Flag("string", Choice("format", "json")), help="'json' for the result"
+    ),
+    quiet_flag,
+    wait_timeout_flag,
+)
+"""The flags of `service wait` and `stack wait`."""
 
 
 @contextmanager

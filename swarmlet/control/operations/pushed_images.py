@@ -46,6 +46,7 @@ REPORT_TIMEOUT_SECONDS = 10.0
 """How long a transfer waits until the node's description has the image."""
 _ERRORS_SHOWN = 5
 _SOURCES_MAX = 3
+_LOCAL_NAMES_MAX = 4
 _REFUSALS_MAX = 8
 _REASON_LENGTH_MAX = 200
 
@@ -310,7 +311,7 @@ class ImageTransfers:
                 await self._store.until(is_reported, lambda change: isinstance(change.current, pb.Node))
 
     def _record(self, spec: pb.PushedImageSpec, tx: Transaction) -> None:
-        """Creates the image's object in the store, or updates the time of its last push."""
+        """Creates the image's object in the store, or adds the time and the name of another push."""
         image = pb.PushedImage(id=id_from("image", spec.name), spec=spec)
         image.pushed_at.FromDatetime(self._now())
         if (stored_image := tx.get(pb.PushedImage, image.id)) is None:
@@ -318,6 +319,10 @@ class ImageTransfers:
             return
         with tx.edit(stored_image) as changed:
             changed.pushed_at.CopyFrom(image.pushed_at)
+            names = [*dict.fromkeys([*changed.spec.local_names, *spec.local_names])]
+            # The first name stays, because histories show it.
+            del names[1 : 1 - _LOCAL_NAMES_MAX]
+            changed.spec.local_names[:] = names
 
 
 def _validate(view: Tables, request: pb.PushImageRequest) -> None:

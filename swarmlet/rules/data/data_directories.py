@@ -14,7 +14,12 @@ from string import Template
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.rules.data.database_programs import runs_image_default, server_command, starts_server
+from swarmlet.rules.data.database_programs import (
+    runs_image_default,
+    runs_server,
+    server_command,
+    starts_server,
+)
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import Storage, data_mounts
 
@@ -84,6 +89,14 @@ class DataDirectory(NamedTuple):
     def location(self) -> PurePosixPath:
         """The data directory as a path below a volume's name or on the node, with templates unexpanded."""
         return PurePosixPath(Storage.of(self.mount).source, self.mount.volume_options.subpath, self.path)
+
+
+def is_known_database(spec: pb.ServiceSpec) -> bool:
+    """Whether the service is known to be a database, by its image, mounts, command or backup."""
+    task = spec.task_template
+    return runs_server(task.container_spec) or bool(
+        database_mounts(task, is_database=bool(spec.backup.database))
+    )
 
 
 def data_directory(task: pb.TaskSpec, *, is_database: bool = False) -> DataDirectory | None:

@@ -208,6 +208,11 @@ def is_verified(service: pb.Service) -> bool:
     return not _last_good(service).HasField("spec")
 
 
+def has_succeeded(service: pb.Service) -> bool:
+    """Whether the service's current spec is good, or its update or rollback has completed."""
+    return is_verified(service) or service.update_status.HasField("completed_at")
+
+
 def last_good_spec(service: pb.Service) -> pb.ServiceSpec:
     """Returns the spec of the service's last good revision, which may be its current spec."""
     last_good = _last_good(service)

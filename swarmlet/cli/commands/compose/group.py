@@ -15,8 +15,15 @@ from swarmlet.cli.commands.compose.flags import (
     timeout_flag,
 )
 from swarmlet.cli.commands.service.logs import log_flags, log_options, write_logs
-from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, change_flags, ls, rollback_flags
-from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
+from swarmlet.cli.commands.stack.group import (
+    ROLLBACK_HELP,
+    change_flags,
+    check_deploy_flags,
+    ls,
+    rollback_flags,
+    undo_flag,
+)
+from swarmlet.cli.dry_run import result_flags
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag
 from swarmlet.cli.framework.flags import (
@@ -67,7 +74,7 @@ def compose(**_: Any) -> None:
     "--build", hidden=True, help="Accepted as in Compose: images are built unless --no-build is given"
 )
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
-@dry_run_flags
+@result_flags
 @BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the project")
 @BoolFlag.option("--force-recreate", help="Replace the tasks even if nothing has changed")
 @BoolFlag.option("--no-deps", help="Leave out the services that the named ones depend on")
@@ -78,6 +85,7 @@ def compose(**_: Any) -> None:
 @BoolFlag.option(
     "--remove-untracked", help="Remove deployed files that git did not track and that are not here"
 )
+@undo_flag
 @click.option("--scale", multiple=True, metavar="SERVICE=NUM", help="Override the replicas of the files")
 @BoolFlag.option(
     "--wait", hidden=True, help="Accepted as in Compose: the command waits unless --detach is given"
@@ -97,11 +105,13 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     does not. It refuses to start a service without its data, or as a second writer of it.
     """
     from swarmlet.cli.commands.compose.up import deploy_project
+    from swarmlet.cli.wait.result import reporting
 
-    check_dry_run_flags(flags)
+    check_deploy_flags(flags)
     if flags["build"] and flags["no_build"]:
         raise CliError("--build and --no-build are incompatible")
-    deploy_project(options, project.read(args), args, flags)
+    with reporting(flags) as result:
+        deploy_project(options, project.read(args), args, flags, result)
 
 
 @compose.command("rollback", help=ROLLBACK_HELP)

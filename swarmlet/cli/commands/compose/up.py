@@ -22,6 +22,7 @@ from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.compose.unset_variables import LostVariables, lost_variables, set_variables
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.output.tasks import ingress_ports
+from swarmlet.cli.wait.result import CommandResult
 from swarmlet.client import attention
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
@@ -52,7 +53,11 @@ RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 
 @attention.block()
 def deploy_project(
-    options: GlobalOptions, application: Application, keys: Sequence[str], up_flags: Mapping[str, Any]
+    options: GlobalOptions,
+    application: Application,
+    keys: Sequence[str],
+    up_flags: Mapping[str, Any],
+    result: CommandResult,
 ) -> None:
     """Deploys the Compose project as a stack.
 
@@ -136,7 +141,7 @@ def deploy_project(
     for line in news(plan, translation.mounts, is_complete=up_flags["dry_run"]):
         click.echo(one_line(line), err=bool(up_flags["template"]))
     with record:
-        carry_out(client, plan, state, {**up_flags, **flags}, claims.items(), work=record)
+        carry_out(client, plan, state, {**up_flags, **flags}, claims.items(), work=record, result=result)
     warn_of_stale_files(client, list(stack.services.values()), translation)
     folder_checks.fail_if_held_back()
 

@@ -12,12 +12,13 @@ import click
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.cli.commands.service.flags import create_flags, flag_names, update_flags
 from swarmlet.cli.commands.service.help import CREATE_HELP, SECTIONS, UPDATE_HELP
-from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags, show_preview
+from swarmlet.cli.dry_run import check_dry_run_flags, result_flags, show_preview
 from swarmlet.cli.framework.command import Command, Flag, usage_line
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import allow_flag, detach_flag, quiet_flag
 from swarmlet.cli.values import parse_uint
-from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.cli.wait.result import CommandResult, ServiceResult, reporting
+from swarmlet.cli.wait.timeout import wait_flags, wait_timeout_flag
 from swarmlet.client import pb
 from swarmlet.client.errors import CliError, fail_with, for_each
 from swarmlet.client.losses import ALLOW_FLAG, Warnings, losses_of, refuse_data_loss
@@ -125,9 +126,17 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
     "update", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete, help=UPDATE_HELP, sections=SECTIONS
 )
 @update_flags
-@dry_run_flags
+@result_flags
 @click.pass_obj
 def update(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
+    check_dry_run_flags(flags, has_result=True)
+    with reporting(flags) as result:
+        _update_as_flagged(options, args[0], flags, result)
+
+
+def _update_as_flagged(
+    options: GlobalOptions, reference: str, flags: dict[str, Any], result: CommandResult
+) -> None:
     from swarmlet.cli.commands.service.update import (
         apply_update,
         asks_for_revision,
@@ -135,17 +144,18 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> No
         unmatched_removals,
     )
 
-    check_dry_run_flags(flags)
     if flags["rollback"] and changed_beside_rollback(flags):
         raise CliError("other flags may not be combined with --rollback")
     _warn_of_log_options(flags)
 
-    lookup = None
+    lookup = version_before = None
     typed = dict(flags)
     no_effect_warnings: list[str] = []
 
     def edit(stored_service: pb.Service) -> None:
+        nonlocal version_before
         spec, before = stored_service.spec, deepcopy(stored_service)
+        version_before = before.spec_version
         no_effect_warnings[:] = [
             f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
             for flag, position in unmatched_removals(spec, flags)
@@ -167,18 +177,22 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> No
     if (image := flags["image"]) is not None:
         from swarmlet.cli.images.resolve import Lookup, rebuild_warnings, resolve
 
-        lookup = Lookup(image, _credentials(image, flags), client.get(pb.Service, args[0]))
+        lookup = Lookup(image, _credentials(image, flags), client.get(pb.Service, reference))
         resolve(client, lookup, send_request=not flags["no_resolve_image"])
         warnings = lookup.warnings
     if flags["dry_run"]:
-        preview = _preview(client, args[0], None if flags["rollback"] else edit)
+        preview = _preview(client, reference, None if flags["rollback"] else edit)
         preview.warnings[:0] = (*warnings, *sorted(no_effect_warnings))
         show_preview(preview, flags)
         return
-    response = _roll_back(client, args[0]) if flags["rollback"] else _update(client, args[0], edit)
+    response = _roll_back(client, reference) if flags["rollback"] else _update(client, reference, edit)
     warn((*warnings, *sorted(no_effect_warnings)))
     accepts_pause = not asks_for_revision(response.service, flags)
-    _report_and_wait(client, args[0], response, flags, accepts_pause=accepts_pause)
+    result.client = client
+    result.services[response.service.spec.name] = ServiceResult(
+        response.service.spec_version != version_before
+    )
+    _report_and_wait(client, reference, response, flags, accepts_pause=accepts_pause, result=result)
 
 
 @click.command("rollback", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete)
@@ -195,6 +209,18 @@ def rollback(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> 
     """Revert changes to a service's configuration"""
     client = options.connect()
     _report_and_wait(client, args[0], _roll_back(client, args[0], flags["to"]), flags)
+
+
+@click.command("wait", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
+@wait_flags
+@click.pass_obj
+def wait(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
+    """Wait for the last change of services, and fail if it fails"""
+    from swarmlet.cli.wait.detached import wait_for_detached
+
+    with reporting(flags) as result:
+        client = options.connect()
+        wait_for_detached(client, [client.get(pb.Service, reference) for reference in args], flags, result)
 
 
 @click.command("promote", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
@@ -323,14 +349,20 @@ def _report_and_wait(
     flags: Mapping[str, Any],
     *,
     accepts_pause: bool = False,
+    result: CommandResult | None = None,
 ) -> None:
     warn(response.warnings)
     click.echo(reference)
-    _wait(client, [response.service], flags, accepts_pause=accepts_pause)
+    _wait(client, [response.service], flags, accepts_pause=accepts_pause, result=result)
 
 
 def _wait(
-    client: Client, services: Sequence[pb.Service], flags: Mapping[str, Any], *, accepts_pause: bool = False
+    client: Client,
+    services: Sequence[pb.Service],
+    flags: Mapping[str, Any],
+    *,
+    accepts_pause: bool = False,
+    result: CommandResult | None = None,
 ) -> None:
     """Waits until the services have converged, unless --detach is given. Raises CliError."""
     if not flags["detach"]:
@@ -338,5 +370,10 @@ def _wait(
 
         quiet = bool(flags.get("quiet"))
         wait_for_services(
-            client, services, timeout=flags["wait_timeout"], quiet=quiet, accepts_pause=accepts_pause
+            client,
+            services,
+            timeout=flags["wait_timeout"],
+            quiet=quiet,
+            accepts_pause=accepts_pause,
+            result=result,
         )

@@ -69,6 +69,11 @@ _LAZY_COMMANDS = {
         "swarmlet.cli.commands.service.change", "scale", "Scale one or multiple replicated services"
     ),
     "update": Lazy("swarmlet.cli.commands.service.change", "update", "Update a service"),
+    "wait": Lazy(
+        "swarmlet.cli.commands.service.change",
+        "wait",
+        "Wait for the last change of services, and fail if it fails",
+    ),
     "stats": Lazy(
         "swarmlet.cli.commands.service.stats", "stats", "Display a live stream of resource usage of tasks"
     ),

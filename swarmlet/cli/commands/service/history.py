@@ -27,6 +27,7 @@ _HEADERS = {
     "CreatedAt": "CREATED AT",
     "Author": "AUTHOR",
     "Image": "IMAGE",
+    "PushedAs": "PUSHED AS",
     "Changes": "CHANGES",
     "Obstacle": "OBSTACLE",
 }
@@ -48,6 +49,8 @@ def history(
     Who changed what, and when. Scaling makes no revision. "swarmlet service rollback --to"
     goes back to one.
     """
+    from swarmlet.api.pushed_images import is_pushed
+    from swarmlet.cli.images.resolve import LocalNames
     from swarmlet.control.changes.revision_changes import history_of
 
     client = options.connect()
@@ -64,22 +67,35 @@ def history(
         if not template:
             echo("\n".join(map(one_line, _details(entries[0], last, specs))))
             return
+    local_names = LocalNames(client)
+    images = ((spec.task_template.container_spec.image, spec) for spec in specs)
+    pushed = {image: local_names.describe(spec) for image, spec in images if is_pushed(image)}
     rows = [_row(entry, last) for entry in entries]
+    for row in rows:
+        row["PushedAs"] = pushed.get(row["Image"], "")
     for row in rows if template in (None, "", "table") else ():
         row["revision"] = f"{row['Revision']}{' *' if row['Current'] else ''}"
+        for image, name in pushed.items():
+            row["Changes"] = row["Changes"].replace(image, name)
         row["Changes"] = row["Changes"] if no_trunc else ellipsis(row["Changes"], _CHANGES_WIDTH)
     write_rows(rows, {**_HEADERS, "revision": "REVISION"}, _COLUMNS, template=template)
+
+
+def created_columns(revision: pb.ServiceRevision) -> dict[str, str]:
+    at = revision.created_at.ToDatetime(UTC) if revision.HasField("created_at") else None
+    return {
+        "CreatedSince": f"{human_duration((datetime.now(UTC) - at).total_seconds())} ago" if at else _UNKNOWN,
+        "CreatedAt": f"{at.astimezone():%Y-%m-%d %H:%M:%S %z %Z}" if at else _UNKNOWN,
+    }
 
 
 def _row(entry: HistoryEntry, last: int) -> dict[str, Any]:
     """Returns the table row of a revision. `last` is the number of the current one."""
     revision = entry.revision
-    at = revision.created_at.ToDatetime(UTC) if revision.HasField("created_at") else None
     return {
         "Revision": revision.number,
         "Current": revision.number == last,
-        "CreatedSince": f"{human_duration((datetime.now(UTC) - at).total_seconds())} ago" if at else _UNKNOWN,
-        "CreatedAt": f"{at.astimezone():%Y-%m-%d %H:%M:%S %z %Z}" if at else _UNKNOWN,
+        **created_columns(revision),
         "Author": entry.author or _UNKNOWN,
         "Image": familiar_image(revision.spec.task_template.container_spec.image),
         "Changes": entry.summary,

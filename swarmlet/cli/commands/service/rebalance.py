@@ -1,10 +1,11 @@
 """`swarmlet service rebalance`: requests a rebalance, and reports which tasks move and which stay.
 
-Standard output has only the names of the services, for scripts.
+Standard output has only the names of the services, for scripts. A terminal shows the moves instead.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -49,7 +50,8 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> No
 
     def request(reference: str) -> None:
         requested.append(client.update(pb.Service, reference, rebalance=True).service)
-        click.echo(reference)
+        if detach or not sys.stdout.isatty():
+            click.echo(reference)
 
     errors = failures_of(request, args or [candidate.spec.name for candidate in replicated])
     if requested and not detach:

@@ -12,12 +12,14 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskcause import cause_of
+from swarmlet.api.updatestate import UNFINISHED
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import check_dry_run_flags, show_preview
 from swarmlet.cli.images.build import build_images
 from swarmlet.cli.images.resolve import put_images, rebuild_warnings
 from swarmlet.cli.output.screen import display_for
 from swarmlet.cli.wait.progress import drawing
+from swarmlet.cli.wait.result import CommandResult, ServiceResult
 from swarmlet.cli.wait.services import PendingService, ServiceWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.client import attention
@@ -34,8 +36,9 @@ from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.overwritten import overwritten_settings
 from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.preview import preview_plan
-from swarmlet.stack.rollback import plan_rollback
-from swarmlet.stack.state import State, read_state
+from swarmlet.stack.rollback import dismiss_failures, has_release, plan_rollback
+from swarmlet.stack.state import Cluster, State, read_state
+from swarmlet.util.plurals import counted
 
 RESOLUTIONS = ("always", "changed", "never")
 
@@ -63,14 +66,33 @@ def plan_stack(client: Client, stack: Stack, flags: Mapping[str, Any]) -> tuple[
 def roll_back_stack(client: Client, name: str, flags: Mapping[str, Any]) -> None:
     check_dry_run_flags(flags)
     with CommandRecord.on_stack(client, name) as record:
-        steps = flags["steps"]
-        plan, state = result_of(plan_rollback(cluster_of(client), name, steps, force=flags["force"]))
-        if plan.stack.is_project:
-            from swarmlet.cli.commands.stack.revived_files import check_restored, revived_files
+        plan, state = result_of(plan_rollback(cluster_of(client), name, flags["steps"], force=flags["force"]))
+        _roll_back(client, plan, state, flags, record)
+    _check_restored(client, plan, flags)
 
-            attention.add(dict.fromkeys(revived_files(client, plan)))
-        carry_out(client, plan, state, flags, work=record)
-    if plan.stack.is_project and not (flags["detach"] or flags.get("dry_run")):
+
+def _roll_back(
+    client: Client,
+    plan: DeploymentPlan,
+    state: State,
+    flags: Mapping[str, Any],
+    work: CommandRecord,
+    result: CommandResult | None = None,
+) -> None:
+    """Carries out the plan of a rollback, like `carry_out`."""
+    if plan.stack.is_project:
+        from swarmlet.cli.commands.stack.revived_files import revived_files
+
+        attention.add(dict.fromkeys(revived_files(client, plan)))
+    carry_out(client, plan, state, flags, work=work, result=result)
+    if not flags["dry_run"]:
+        result_of(dismiss_failures(cluster_of(work.client), plan))
+
+
+def _check_restored(client: Client, plan: DeploymentPlan, flags: Mapping[str, Any]) -> None:
+    if plan.stack.is_project and not (flags["detach"] or flags["dry_run"]):
+        from swarmlet.cli.commands.stack.revived_files import check_restored
+
         check_restored(client, plan)
 
 
@@ -82,15 +104,16 @@ def carry_out(
     claims: Iterable[Any] = (),
     *,
     work: CommandRecord | None = None,
+    result: CommandResult | None = None,
 ) -> None:
     """Executes a deployment plan and waits for its services, or previews it for --dry-run.
 
     Warns of losses first. A command that has the flag --allow-data-loss refuses data loss unless it is given.
     `flags` are the command's flags; `claims` the names of new volumes with their nodes. `work` begins
-    with the first change, and is finished with the last. Raises SwarmletError, and CliError for services
-    that do not run.
+    with the first change, and is finished with the last. `result` is filled in. Raises SwarmletError, and
+    CliError for services that do not run.
     """
-    cluster, stack = cluster_of(client), plan.stack
+    cluster = cluster_of(client)
     losses = result_of(losses_of_plan(cluster, plan))
     if not flags.get("allow_data_loss", True):
         refuse_data_loss(losses, ALLOW_FLAG)
@@ -107,44 +130,175 @@ def carry_out(
         return
     Warnings().announce(losses, is_accepted=flags.get("allow_data_loss", False))
     if work is not None:
-        work.begin()
+        if not work.client.work_id:
+            work.begin()
         cluster = cluster_of(work.client)
     for name, node in claims:
         click.echo(f"Claiming {describe_claimed(name)} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))
-    see = f"stack ps {stack.name}"
-    waiting = ServiceWaiter(client, flags["wait_timeout"], see=see, awaits_start=stack.is_project)
-    with may_be_left(see), waiting:
-        progress = _TerminalProgress(client, plan, waiting, flags)
-        deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
-        try:
+    run = _Run(client, plan, cluster, flags, work, result or CommandResult())
+    try:
+        run.deploy()
+    except (CliError, SwarmletError) as error:
+        lines = [str(error), *(line for key in run.failed_ids for line in _advice(client, key))]
+        if not run.undoes:
+            raise CliError("\n".join([*lines, *run.offer_rollback()])) from None
+        click.echo("\n".join(lines), err=True)
+        run.result.error = lines[0]
+        raise CliError("\n".join(run.undo())) from None
+
+
+class _Run:
+    """Carries out one plan, waits for its services, and undoes it if the flags ask for that."""
+
+    def __init__(
+        self,
+        client: Client,
+        plan: DeploymentPlan,
+        cluster: Cluster,
+        flags: Mapping[str, Any],
+        work: CommandRecord | None,
+        result: CommandResult,
+    ) -> None:
+        self._client, self._plan, self._flags, self._work = client, plan, flags, work
+        self.result = result
+        self.undoes = bool(flags.get("rollback_on_failure"))
+        stack = plan.stack
+        self._see = f"stack ps {stack.name}"
+        self._rollback = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
+        self._waiting = ServiceWaiter(
+            client, flags["wait_timeout"], see=self._see, awaits_start=stack.is_project
+        )
+        self._progress = _TerminalProgress(client, plan, self._waiting, flags)
+        self._deployment = Deployment(plan, cluster, self._progress, is_edit=not plan.is_deployment)
+        self._is_refused = False
+        """Whether the cluster has refused one of the changes."""
+
+    @property
+    def failed_ids(self) -> list[str]:
+        return [key for key, pending in self._waiting.services.items() if pending.error is not None]
+
+    def deploy(self) -> None:
+        """Raises SwarmletError, and CliError for services that do not run."""
+        deployment = self._deployment
+        with may_be_left(self._see), self._waiting:
             try:
-                result_of(deployment.run())
-            except SwarmletError as error:
-                earlier = [str(pending.error) for pending in waiting.services.values() if pending.error]
-                raise CliError("\n".join([*earlier, *deployment.refused.values(), str(error)])) from None
-            if work is not None and not deployment.refused:
-                work.finish()
-            if not flags["detach"]:
-                result_of(
-                    progress.wait(lambda: all(pending.is_over for pending in waiting.services.values()))
-                )
-            waiting.conclude(deployment.refused.values(), quiet=flags["quiet"])
-        except (CliError, SwarmletError) as error:
-            failed = [key for key, pending in waiting.services.items() if pending.error is not None]
-            lines = [str(error), *(line for key in failed for line in _advice(client, key))]
-            command = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
+                self._make_changes()
+                if not self._flags["detach"]:
+                    self._wait()
+                self._waiting.conclude(deployment.refused.values(), quiet=self._flags["quiet"])
+            except KeyboardInterrupt:
+                if pending_names := [change.spec.name for change in deployment.pending.values()]:
+                    word = "deployed" if self._plan.is_deployment else "changed"
+                    click.echo(f"Not {word}: {', '.join(pending_names)}. Run the command again")
+                    raise click.exceptions.Exit(INTERRUPTED) from None
+                raise
+            finally:
+                self._record()
+
+    def _make_changes(self) -> None:
+        refused = self._deployment.refused
+        try:
+            result_of(self._deployment.run())
+        except SwarmletError as error:
+            self._is_refused = True
+            if self.undoes:
+                # What happens to a database depends on the end of its update.
+                self._wait()
+            earlier = [str(pending.error) for pending in self._waiting.services.values() if pending.error]
+            raise CliError("\n".join([*earlier, *refused.values(), str(error)])) from None
+        # A command that may still roll back is not finished, and `status` says so if it dies.
+        if self._work is not None and not (refused or self.undoes):
+            self._work.finish()
+
+    def _wait(self) -> None:
+        awaited = self._waiting.services.values()
+        result_of(self._progress.wait(lambda: all(pending.is_over for pending in awaited)))
+
+    def _record(self) -> None:
+        """Fills in the result."""
+        plan, deployment, result = self._plan, self._deployment, self.result
+        result.stack, result.has_other_changes = plan.stack.name, bool(plan.networks or plan.payloads)
+        for name in deployment.removed:
+            result.services[name] = ServiceResult(is_changed=True, outcome="removed")
+        for change in (*plan.services, *plan.other_users):
+            is_reached = self._progress.is_followed(change.key)
+            reason = deployment.refused.get(change.key, "")
+            result.services[change.spec.name] = ServiceResult(
+                is_reached and change.starts_rollout, "skipped", reason
+            )
+        result.record(self._client, self._waiting)
+
+    def _has_changed_service_failed(self) -> bool:
+        """Whether a change was refused, or a service has failed whose update this deployment awaits."""
+        current = [change.current for change in self._plan.services if change.current is not None]
+        updating = {service.id for service in current if service.update_status.state in UNFINISHED}
+        return self._is_refused or any(
+            self._waiting.services[key].is_changed or key in updating for key in self.failed_ids
+        )
+
+    def offer_rollback(self) -> Iterator[str]:
+        """Yields the command that undoes the failed deployment, if that can help."""
+        is_at_fault = self._has_changed_service_failed() or not self.failed_ids
+        if self._plan.is_deployment and self._deployment.has_revised and is_at_fault:
             with suppress(CliError, SwarmletError):
-                undo = result_of(plan_rollback(cluster, stack.name, 1, force=True))[0].services
-                if plan.is_deployment and deployment.has_revised and any(change.revision for change in undo):
-                    lines.append(f"To undo this deployment in all services: `swarmlet {command}`")
-            raise CliError("\n".join(lines)) from None
-        except KeyboardInterrupt:
-            if pending_names := [change.spec.name for change in deployment.pending.values()]:
-                word = "deployed" if plan.is_deployment else "changed"
-                click.echo(f"Not {word}: {', '.join(pending_names)}. Run the command again")
-                raise click.exceptions.Exit(INTERRUPTED) from None
-            raise
+                undo, _ = result_of(
+                    plan_rollback(cluster_of(self._client), self._plan.stack.name, 1, force=True)
+                )
+                if any(change.revision for change in undo.services):
+                    yield f"To undo this deployment in all services: `swarmlet {self._rollback}`"
+
+    def undo(self) -> list[str]:
+        """Rolls the failed deployment back, and returns a sentence for each thing that it has not undone."""
+        work, result = self._work, self.result
+        assert work is not None
+        try:
+            # A later command has the stack now. That also fences each of the changes below.
+            work.update()
+            if not self._has_changed_service_failed():
+                result.not_undone = ["No service that this deployment changed has failed"]
+            elif not has_release(self._plan):
+                result.not_undone = ["This deployment has only scaled or restarted services"]
+            else:
+                self._roll_back(work)
+            if result.is_undone or not (self._is_refused or self._deployment.refused):
+                work.finish()
+        except (CliError, SwarmletError) as error:
+            result.not_undone.append(f"`swarmlet {self._rollback}` has failed: {error}")
+        return result.not_undone
+
+    def _roll_back(self, work: CommandRecord) -> None:
+        client, result, failed = self._client, self.result, self._deployment.identity
+        plan, state = result_of(
+            plan_rollback(cluster_of(client), self._plan.stack.name, 1, force=False, failed=failed)
+        )
+        _, *notes = plan.warnings
+        click.echo(f"Undoing the deployment of {plan.stack.name}")
+        result.not_undone = [*notes, *_kept_scales(self._plan, state)]
+        flags = {**self._flags, "rollback_on_failure": False, "allow_data_loss": False}
+        flags.pop("resolve_image")
+        rollback = CommandResult()
+        try:
+            _roll_back(client, replace(plan, warnings=()), state, flags, work=work, result=rollback)
+            _check_restored(client, plan, flags)
+        finally:
+            result.has_rollback_begun = rollback.is_changed
+            for name in (change.spec.name for change in plan.services if change.revision):
+                undone = rollback.services.get(name)
+                if undone is not None and undone.outcome != "skipped":
+                    service = result.services.setdefault(name, ServiceResult())
+                    service.outcome = "rolled_back" if undone.outcome == "converged" else undone.outcome
+                    service.reason = "\n".join(filter(None, (service.reason, undone.reason)))
+        result.is_undone = True
+
+
+def _kept_scales(plan: DeploymentPlan, after: State) -> Iterator[str]:
+    """Yields a note for each service that has been scaled since the plan, which no rollback undoes."""
+    for change in plan.services:
+        if change.current is not None and (service := after.services.get(change.spec.name)) is not None:
+            had, has = (version.spec.mode.replicated.replicas for version in (change.current, service))
+            if had != has:
+                yield f"service {change.spec.name} keeps its {counted(has, 'replica')}; it had {had}"
 
 
 def _advice(client: Client, service_id: str) -> Iterator[str]:
@@ -190,7 +344,11 @@ class _TerminalProgress:
 
     def follow(self, key: str, goal: Goal) -> None:
         """Starts to track the service's convergence under `key`."""
-        self._followed[key] = self._waiting.add(goal)
+        is_undone = bool(self._flags.get("rollback_on_failure"))
+        self._followed[key] = self._waiting.add(replace(goal, is_undone_on_failure=is_undone))
+
+    def is_followed(self, key: str) -> bool:
+        return key in self._followed
 
     def is_up(self, key: str) -> bool:
         """Whether the service is tracked, and its dependents may start."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
+from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags, result_flags
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag, names, words
 from swarmlet.cli.framework.flags import (
@@ -26,7 +26,7 @@ from swarmlet.cli.framework.flags import (
 )
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.values import natural_key, parse_uint
-from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.cli.wait.timeout import wait_flags, wait_timeout_flag
 from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
@@ -34,6 +34,7 @@ from swarmlet.client.requests import count_stacks, filters_of, stack_filter, war
 from swarmlet.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
+    from swarmlet.cli.wait.result import CommandResult
     from swarmlet.compose.project import Project, Source
 
 _STANDARD_INPUT = "-"
@@ -67,6 +68,9 @@ rollback_flags = together(
     BoolFlag.option("--force", help="Also undo what was changed in these services since"),
     click.option("--steps", type=Flag("uint", parse_uint), default=1, help="Undo this many deployments"),
 )
+undo_flag = BoolFlag.option(
+    "--rollback-on-failure", help="Undo the whole deployment if a service that it changes fails"
+)
 
 _complete = names("stacks")
 
@@ -88,7 +92,7 @@ def stack() -> None:
 @BoolFlag.option("--build", help='Build the images of services that have "build", and push them to the nodes')
 @_FILES
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
-@dry_run_flags
+@result_flags
 @BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the stack")
 @BoolFlag.option("--prune", help="Prune services that are no longer referenced")
 @quiet_flag
@@ -100,21 +104,40 @@ def stack() -> None:
     help="Query the registry to resolve image digest and supported platforms "
     '("always", "changed", "never") (default "always")',
 )
+@undo_flag
 @wait_timeout_flag
 @BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
 @click.pass_obj
 def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **flags: Any) -> None:
+    from swarmlet.cli.wait.result import reporting
+
+    check_deploy_flags(flags)
+    with reporting(flags) as result:
+        _deploy_files(options, _stack_name(args[0]), files, flags, result)
+
+
+def check_deploy_flags(flags: Mapping[str, Any]) -> None:
+    """Raises CliError for flags of `stack deploy` or `compose up` that exclude each other."""
+    check_dry_run_flags(flags, has_result=True)
+    if flags["rollback_on_failure"] and flags["detach"] and not flags.get("wait"):
+        raise CliError("--rollback-on-failure has to wait for the result: leave out --detach")
+
+
+def _deploy_files(
+    options: GlobalOptions, name: str, files: Iterable[str], flags: Mapping[str, Any], result: CommandResult
+) -> None:
+    from dataclasses import replace
+
     from swarmlet.api.errors import InvalidArgument
     from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack
     from swarmlet.client.work import CommandRecord
     from swarmlet.compose.convert import convert
     from swarmlet.compose.limits import read_file
     from swarmlet.compose.project import read
+    from swarmlet.compose.up.checkout.git import head_commit
     from swarmlet.compose.validation import validate
     from swarmlet.control.validation.service_spec import validate_name
 
-    check_dry_run_flags(flags)
-    name = _stack_name(args[0])
     if flags["resolve_image"] not in RESOLUTIONS:
         raise CliError(f"Invalid option {flags['resolve_image']} for flag --resolve-image")
     try:
@@ -124,15 +147,17 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         is_file = name.endswith((".yml", ".yaml"))
         hint = f'. Did you mean "swarmlet stack deploy -c {name} STACK"?' if is_file else ""
         raise CliError(f'invalid stack name: "{name}": {error}{hint}') from None
-    project = read(*_sources(files), read_file, with_builds=flags["build"])
+    sources, environment, directory = _sources(files)
+    project = read(sources, environment, directory, read_file, with_builds=flags["build"])
     try:
         desired = convert(project, name)
         validate(project, desired)
     finally:
         warn([*project.warnings, *_compose_hints(project, options)])
+    desired = replace(desired, commit=head_commit(directory))
     client = options.connect()
     with CommandRecord.on_stack(client, name) as record:
-        carry_out(client, *plan_stack(client, desired, flags), flags, work=record)
+        carry_out(client, *plan_stack(client, desired, flags), flags, work=record, result=result)
 
 
 @stack.command("rollback", usage="[OPTIONS] STACK", completes=_complete, help=ROLLBACK_HELP)
@@ -142,6 +167,31 @@ def rollback(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> 
     from swarmlet.cli.commands.stack.deploy import roll_back_stack
 
     roll_back_stack(options.connect(), _stack_name(args[0]), flags)
+
+
+@stack.command("wait", usage="[OPTIONS] STACK", completes=_complete)
+@wait_flags
+@click.pass_obj
+def wait(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
+    """Wait for the last deployment of a stack, and fail if it fails"""
+    from swarmlet.cli.wait.detached import wait_for_stack
+    from swarmlet.cli.wait.result import reporting
+
+    with reporting(flags) as result:
+        wait_for_stack(options.connect(), _stack_name(args[0]), flags, result)
+
+
+@stack.command("history", usage="[OPTIONS] STACK", completes=_complete)
+@format_flag
+@click.pass_obj
+def history(options: GlobalOptions, args: tuple[str, ...], template: str | None) -> None:
+    """List the last deployments of a stack
+
+    "swarmlet stack rollback --steps" with a row's number undoes that deployment and all later ones.
+    """
+    from swarmlet.cli.commands.stack.history import write_history
+
+    write_history(options.connect(), _stack_name(args[0]), template)
 
 
 @stack.command("config")

@@ -15,8 +15,8 @@ from swarmlet.manager.preview.outcome import LossTrial, Outcome
 from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.node_set import host_ports
 from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
-from swarmlet.rules.data.data_directories import data_directory, database_mounts
-from swarmlet.rules.data.database_programs import runs_server, starts_server
+from swarmlet.rules.data.data_directories import data_directory, is_known_database
+from swarmlet.rules.data.database_programs import starts_server
 from swarmlet.rules.data.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.data.volumes import written_volumes
 from swarmlet.rules.data.writers import (
@@ -49,7 +49,7 @@ def volume_writers(change: ProposedChange) -> Iterator[pb.Loss]:
         if current is not None and (warning := second_writer_warning(spec, current.spec, view.nodes)):
             has_data = any(_has_data(change, name) for name in written_volumes(current.spec.task_template))
             # `compose up` refuses where other commands only ask, so a guess is not enough for it.
-            is_loss = has_data and (spec.name not in change.project or _is_database(spec))
+            is_loss = has_data and (spec.name not in change.project or is_known_database(spec))
             yield _loss(spec, warning, "", has_data=is_loss)
         current_volumes = _volumes(change, current.spec) if current is not None else {}
         new = [storage for name, storage in _volumes(change, spec).items() if name not in current_volumes]
@@ -217,14 +217,6 @@ def _excludes(change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpe
     if {spec.name, other.name} <= change.project and not is_same_program(spec, other):
         return False
     return _is_exclusive(spec, storage) or _is_exclusive(other, storage)
-
-
-def _is_database(spec: pb.ServiceSpec) -> bool:
-    """Whether the service is known to be a database, by its image, mounts, command or backup."""
-    task = spec.task_template
-    return runs_server(task.container_spec) or bool(
-        database_mounts(task, is_database=bool(spec.backup.database))
-    )
 
 
 def _is_exclusive(spec: pb.ServiceSpec, storage: Storage) -> bool:

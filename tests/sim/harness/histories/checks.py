@@ -15,7 +15,7 @@ from dataclasses import replace
 from tests.sim.harness.histories.exemptions import Exempt
 from tests.sim.harness.histories.operator import WAIT_SECONDS
 from tests.sim.harness.histories.records import Record, Service, Snapshot
-from tests.sim.harness.histories.settings import MIGRATION, UPDATE_DELAY_SECONDS, Settings, is_good
+from tests.sim.harness.histories.settings import BAD, MIGRATION, SEED, UPDATE_DELAY_SECONDS, Settings, is_good
 
 NO_NODE_SECONDS = 30
 """How long an update looks for a node before it fails. The wait for its rollback begins then."""
@@ -290,7 +290,8 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     is_tight = settings.has("one_per_node") or settings.is_global
     # A failed release may be rolled back, and the act may find or resume a rollback.
     is_rollback = {record.is_rollback, record.is_rollback or old.state.startswith("rollback")}
-    is_rollback |= {True} if record.after.services[key].state.startswith("rollback") else set()
+    if record.may_be_undone or record.after.services[key].state.startswith("rollback"):
+        is_rollback.add(True)
     overlaps = all(settings.starts_first(is_rollback=kind) for kind in is_rollback) and not is_tight
     is_updated = (key in record.aims and record.kind != "scale") or old.is_rolling
     unconstrained = replace(settings, constraints=())
@@ -452,8 +453,51 @@ def bad_release_leaves_a_renamed_route_served(record: Record) -> Verdicts:
 def good_release_is_not_rolled_back(record: Record) -> Verdicts:
     for key, old, new in record.lasting():
         is_release = record.aims.get(key) and not record.is_rollback and old.revision != new.revision
+        if record.exempts(Exempt.UNDONE_DEPLOYMENT, record.may_be_undone and _changed_with_obstacle(record)):
+            continue
         if is_release and not _has_obstacle(record, key):
             yield not new.is_paused and new.settings in record.aims[key], _describe(key, new)
+
+
+def _changed_with_obstacle(record: Record) -> list[str]:
+    """Returns the services that may fail, and that the act changes or finds in an update."""
+    before = record.before.services
+    return [
+        key
+        for key, aims in record.aims.items()
+        if key not in before
+        or aims != [before[key].settings]
+        or not before[key].is_settled
+        or key == MIGRATION
+        or before[key].revision != record.after.services[key].revision
+        if _has_obstacle(record, key) or record.is_disturbed
+    ]
+
+
+@check
+def failed_deployment_with_the_flag_is_undone(record: Record) -> Verdicts:
+    """A new image that cannot work fails a changed service, so all return to an earlier image."""
+    releases = [
+        (key, aims[0])
+        for key, aims in record.aims.items()
+        if aims and key in record.origins
+        if aims[0].image != record.before.services[key].settings.image
+    ]
+    has_cause = any(
+        aim.quality in BAD
+        and not aim.has("cron")
+        and record.before.has_room(aim)
+        and not record.lacks_dependency(key)
+        for key, aim in releases
+    )
+    if not (record.may_be_undone and has_cause):
+        return
+    for key, aim in releases:
+        new = record.after.services[key]
+        runs_once = key in (MIGRATION, SEED) or aim.has("job", "global_job", "one_shot")
+        is_refused = record.may_be_refused and new.settings.image == aim.image
+        if not (runs_once or record.exempts(Exempt.REFUSED_ROLLBACK, is_refused)):
+            yield new.settings.image in {origin.image for origin in record.origins[key]}, _describe(key, new)
 
 
 @check
@@ -515,7 +559,7 @@ def command_ends_within_its_timeout(record: Record) -> Verdicts:
             WAIT_SECONDS * (max(1, len(record.aims)) + record.exempts(Exempt.DISTURBED, record.is_disturbed))
             + NO_NODE_SECONDS
             + UPDATE_DELAY_SECONDS
-        )
+        ) * (1 + record.may_be_undone)
         yield seconds <= limit, f"{seconds:.0f} s without progress"
 
 

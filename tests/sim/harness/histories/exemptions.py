@@ -37,5 +37,6 @@ class Exempt(Enum):
 
     # ---- rollbacks and work that runs once
     REFUSED_ROLLBACK = "One of the manual's reasons to refuse a rollback may apply."
+    UNDONE_DEPLOYMENT = "With --rollback-on-failure, another service's failure undoes a good release too."
     RUNNING_MIGRATION = "A rollback interrupts no attempt of a migration, and cannot scale a global one to 0."
     ONE_OWNER_PER_PORT = "A published port has one owner, so a renamed service's old one has to go first."

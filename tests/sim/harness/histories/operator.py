@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import random
 import shlex
@@ -26,6 +27,7 @@ from tests.sim.harness.world.registry import digest
 STACK = "shop"
 SHARED_NETWORK = "front"
 WAIT_SECONDS = 45
+_AWAITED_KINDS = ("deploy", "update", "restart", "promote", "rollback", "rollback_to", "rollback_stack")
 
 
 class HistoryOperator(Operator):
@@ -107,8 +109,22 @@ class HistoryOperator(Operator):
         record = self.record
         record.kind, record.aims = kind, aims
         self._traits |= {key: settings[0].traits for key, settings in aims.items() if settings}
-        wait = f"--wait-timeout {WAIT_SECONDS}s" + " --detach" * record.is_detached
-        record.status = await self.run(line.replace("WAIT", wait))
+        timeout, mode = f"--wait-timeout {WAIT_SECONDS}s", "" if record.is_detached else record.mode
+        # A wait cannot know that the command has accepted a paused update.
+        is_split = mode == "wait" and kind in _AWAITED_KINDS and aims and not record.accepts_pause
+        flags = timeout + " --detach" * bool(record.is_detached or is_split)
+        if mode == "undo" and kind == "deploy":
+            flags += " --rollback-on-failure"
+            record.origins = self.past.origins_of_deployment(record)
+            record.may_be_refused = self.past.may_refuse_rollback(record.origins, force=False)
+        record.status = await self.run(line.replace("WAIT", flags))
+        if is_split and not record.status:
+            await asyncio.sleep(self._rng.choice([0, 0, 4, 10]))
+            names = " ".join(self.name(key) for key, settings in aims.items() if settings)
+            is_whole = kind == "deploy" and not record.is_partial
+            record.status = await self.run(
+                f"stack wait {timeout} {STACK}" if is_whole else f"service wait {timeout} {names}"
+            )
         record.at_exit = self.look()
         self.has_failed = bool(record.status)
 

@@ -63,6 +63,9 @@ class Past:
         for key, old, new in record.lasting():
             if key in record.aims:
                 self._add_change(record, self.services[key], old, new)
+                if record.may_be_undone:
+                    # `service rollback` undoes the deployment's own rollback, if there was one.
+                    self.services[key].previous += record.aims[key]
         if MIGRATION in self.services.keys() - record.after.services.keys():
             self.deployments = [changes for changes in self.deployments if changes.keys() != {MIGRATION}]
         for key in self.services.keys() - record.after.services.keys():
@@ -90,6 +93,15 @@ class Past:
 
     def dependencies(self, key: str) -> set[str]:
         return self.services[key].needs
+
+    def origins_of_deployment(self, record: Record) -> dict[str, list[Settings]]:
+        """Returns where the services go if a deployment is undone, which may continue the last one."""
+        last = self.deployments[-1] if self.deployments else {}
+        return {
+            key: [*self.services[key].origins(old), *last.get(key, ())]
+            for key, old in record.before.services.items()
+            if record.aims.get(key)
+        }
 
     def may_refuse_rollback(self, aims: dict[str, list[Settings]], *, force: bool) -> bool:
         """Whether one of the manual's reasons to refuse a project's rollback may apply. In doubt, it does."""

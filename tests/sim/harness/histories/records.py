@@ -131,6 +131,10 @@ class Record:
     overtaken_status: int | None = None
     """That of a command which was waiting for the release that this act has replaced."""
     is_detached: bool = False
+    mode: str = ""
+    """"wait": the command detaches, and a wait gives the status. "undo": it has --rollback-on-failure."""
+    origins: dict[str, list[Settings]] = field(default_factory=dict)
+    """Where a deployment with that flag takes each service if it fails."""
     accepts_pause: bool = False
     """Whether the command asks for no new containers, so that an earlier failure is not its own."""
     has_outage: bool = False
@@ -152,6 +156,11 @@ class Record:
     def has_succeeded(self) -> bool:
         """Whether a command has waited for its result, and has ended with status 0."""
         return bool(self.kind) and not self.status and not self.is_detached
+
+    @property
+    def may_be_undone(self) -> bool:
+        """Whether a deployment with --rollback-on-failure has failed."""
+        return bool(self.origins and self.status)
 
     @property
     def is_rollback(self) -> bool:

@@ -63,7 +63,8 @@ class Operator:
         except TimeoutError:
             world.invariants.violation(f"the command does not end ({' '.join(words[:2])})")
             return Result(1, "", "")
-        output = _summary(result.stdout) if "json" in words and not result.status else result.stdout
+        is_preview = "json" in words and "--dry-run" in words and not result.status
+        output = _summary(result.stdout) if is_preview else result.stdout
         for line in [*output.splitlines(), *result.stderr.splitlines(), f"status {result.status}"]:
             self._tell(f"  | {line}")
         if "--help'" in result.stderr or "Additional property" in result.stderr:

@@ -39,6 +39,8 @@ from tests.simulated_sockets import simulate_sockets
 
 LENGTHS = (4, 5, 5, 6, 6, 7, 8, 10, 14)
 """How many acts follow the first deployment. Most faults need few, and each takes 0.2 s."""
+MODES = ("", "wait", "undo", "undo")
+"""The values of `Record.mode`, from which every third seed draws one for each act."""
 REVISIONS = 2
 """How many revisions a service keeps under an odd seed, so that a history reaches the limit."""
 QUIET_SECONDS = 9.0
@@ -150,7 +152,10 @@ def _draw(operator: HistoryOperator, rng: random.Random, seed: int) -> Iterator[
             if options := ACTS[other].options(operator):
                 delay = 0 if other == "outage" else rng.choice([1, 3, 7, 15, 15])
                 yield other, {**rng.choice(options), "delay": delay}
-        yield name, rng.choice(ACTS[name].options(operator))
+        arguments = rng.choice(ACTS[name].options(operator))
+        if seed % 3 == 1 and (mode := rng.choice(MODES)):
+            arguments["mode"] = mode
+        yield name, arguments
 
 
 class DrawnRun(OperatorRun):
@@ -226,7 +231,7 @@ class HistoryRun(DrawnRun):
     async def _play(self, step: Step, meanwhile: Step | None) -> None:
         operator = self._operator
         record = operator.record
-        record.is_disturbed = meanwhile is not None
+        record.is_disturbed, record.mode = meanwhile is not None, step.args.get("mode", "")
         if meanwhile is None:
             await self._perform(step)
         elif meanwhile.act in _WITHOUT_COMMAND:
@@ -280,7 +285,7 @@ class HistoryRun(DrawnRun):
 
 
 def _arguments(step: Step) -> dict:
-    return {name: value for name, value in step.args.items() if name != "delay"}
+    return {name: value for name, value in step.args.items() if name not in ("delay", "mode")}
 
 
 @contextmanager

@@ -123,9 +123,9 @@ ONE_STEP = {
     "route": "ls",
     "secret": "create inspect ls rm",
     "service": "attach create exec history inspect logs ls promote ps rebalance "
-    "restart rm rollback run scale stats update",
+    "restart rm rollback run scale stats update wait",
     "service hook": "create ls rm",
-    "stack": "config logs ls ps services",
+    "stack": "config history logs ls ps services wait",
     "swarm": "ca join join-token leave resume unlock unlock-key update",
     "system": "backup check df events info install prune repair restore uninstall",
     "volume": "claim export import inspect ls move release restore rm",

@@ -18,7 +18,19 @@ NAME = pushed_name("shop", VARIANTS)
 
 @pytest.fixture
 def objects():
-    return [pb.PushedImage(id="image", spec=pb.PushedImageSpec(name=NAME, variants=VARIANTS))]
+    spec = pb.PushedImageSpec(name=NAME, variants=VARIANTS, local_names=["shop:2", "shop:latest"])
+    return [pb.PushedImage(id="image", spec=spec)]
+
+
+def test_lists_and_histories_name_a_pushed_image_as_its_user_did(cluster):
+    for image in ("shop:1", NAME):
+        cluster.run(
+            "stack", "deploy", "-d", "-c", "-", "shop", input=f"services: {{web: {{image: '{image}'}}}}"
+        )
+
+    shown = f"shop:2@{NAME.rpartition(':')[2][:7]}"
+    assert cluster.run("image", "ls").stdout.endswith(" shop:2, shop:latest\n")
+    assert cluster.run("service", "history", "shop_web").stdout.endswith(f" image shop:1 -> {shown}\n")
 
 
 def test_a_service_gets_the_platforms_of_its_pushed_image(cluster):

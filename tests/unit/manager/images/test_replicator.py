@@ -121,6 +121,15 @@ async def test_a_push_reaches_three_nodes_of_its_platform_and_a_second_push_skip
     assert (swarm.holders(1), swarm.holders(2)) == ("abc", "abc")
 
 
+async def test_an_image_keeps_its_first_local_name_and_the_latest_ones(swarm):
+    for name in "abcadef":
+        request = a_push(1)
+        request.spec.local_names.append(name)
+        await swarm.push(1, first=request)
+
+    assert [image.spec.local_names for image in swarm.view.pushed_images] == [["a", "d", "e", "f"]]
+
+
 async def test_a_node_that_fails_during_the_upload_is_replaced_by_a_copy_between_nodes(swarm):
     swarm.broken.add(("a", "receive"))
 

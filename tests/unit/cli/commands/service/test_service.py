@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.client.terminal import EscapingStream
 from tests.unit.cli.fakes import (
     NODE_IDS,
     SERVICE_ID,
@@ -262,6 +263,17 @@ def test_scale_needs_a_number_of_replicas(daemon: FakeDaemon) -> None:
         "",
         "Scale one or multiple replicated services",
     )
+
+
+@pytest.mark.parametrize(("is_terminal", "names"), [(False, "web\n"), (True, "")])
+def test_rebalance_lists_the_names_only_for_scripts(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, names: str
+) -> None:
+    daemon.services[SERVICE_ID] = service()
+    monkeypatch.setattr(EscapingStream, "isatty", lambda _: is_terminal, raising=False)
+    monkeypatch.setattr("swarmlet.cli.commands.service.rebalance._wait", lambda *_: [])
+
+    assert daemon.run("service", "rebalance").stdout == names
 
 
 def test_rebalance_without_a_name_covers_every_replicated_service(daemon: FakeDaemon) -> None:

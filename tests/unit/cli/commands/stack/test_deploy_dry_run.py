@@ -73,7 +73,7 @@ def test_the_exit_code_tells_changed_from_unchanged_and_from_refused(shop: Clust
     assert deploy(shop, SHOP.replace("replicas: 2", "mode: global"), *flags).exit_code == 1
 
 
-@pytest.mark.parametrize("flag", ["--exit-code", "--format=json"])
+@pytest.mark.parametrize("flag", ["--exit-code", "--format={{.Changed}}"])
 def test_dry_run_flags_never_cause_a_deployment(shop: Cluster, flag: str) -> None:
     before = shop.versions()
 

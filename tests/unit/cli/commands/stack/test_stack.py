@@ -46,6 +46,7 @@ def test_deploy_creates_what_is_missing_and_waits_for_dependencies(cluster: Clus
         "shop_db: converged",
         "Creating service shop_web",
         "shop_web: converged",
+        "Deployed shop: 2 of 2 services changed",
     )
     (db_task,) = cluster.view.tasks.find("service", cluster.service("shop_db").id)
     web = cluster.service("shop_web")
@@ -70,10 +71,7 @@ def test_an_unchanged_deploy_changes_nothing_and_waits_for_nothing(
     output = deploy(cluster)
 
     assert cluster.versions() == before
-    assert output == lines(
-        f"Updating service shop_db (id: {cluster.service('shop_db').id})",
-        f"Updating service shop_web (id: {cluster.service('shop_web').id})",
-    )
+    assert output == lines("Nothing has changed in shop")
 
 
 def test_a_template_driver_removed_from_the_file_is_removed_from_the_object(cluster: Cluster) -> None:
@@ -145,6 +143,7 @@ def test_a_service_is_not_deployed_when_its_dependency_fails(cluster: Cluster) -
             "`swarmlet service logs shop_db` ends with:",
             "  | first",
             "  | second",
+            "The deployment of shop has failed in shop_db",
         )
     )
     assert cluster.view.services.by_name("shop_web") is None
@@ -156,6 +155,21 @@ class Interrupting(PlainDisplay):
     def show(self, name: str, text: str, **options: Any) -> None:
         super().show(name, text, **options)
         raise KeyboardInterrupt
+
+
+def test_an_interrupted_deploy_undoes_nothing_and_still_prints_its_result(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploy(cluster)
+    cluster.stuck.add("shop_web")
+    monkeypatch.setattr(stack_deploy, "display_for", lambda quiet: Interrupting(sys.stderr))
+    words = ("stack", "deploy", "--rollback-on-failure", "--format", "json", "-c", "-", "shop")
+
+    result = cluster.run(*words, input=SHOP.replace("web:1", "web:2"), env=ENVIRONMENT)
+
+    assert (result.exit_code, json.loads(result.stdout)["Outcome"]) == (130, "interrupted")
+    assert "Interrupted. To finish, run: " in result.stderr
+    assert cluster.service("shop_web").spec.task_template.container_spec.image == "web:2"
 
 
 def test_an_interrupted_deploy_names_what_it_has_not_deployed(
@@ -198,6 +212,7 @@ def test_a_stuck_service_does_not_hide_the_results_of_the_others(cluster: Cluste
         "`swarmlet service logs shop_b` ends with:",
         "  | first",
         "  | second",
+        "The deployment of shop has failed in shop_a, shop_b, shop_d",
     )
     # What is well is no news, what is not is not forgotten.
     assert "\nshop_a.1, shop_d.1: no suitable node\n" in again
@@ -214,7 +229,7 @@ def test_changed_secret_or_config_data_creates_a_version_and_updates_its_service
 
     assert "Updating secret shop_key" in output
     assert "Updating config shop_conf" in output
-    assert "changed" not in output
+    assert "changed" not in output.removesuffix(" services changed\n")
     config = next(c for c in cluster.view.configs if c.spec.name == "shop_conf" and not c.replaced_by)
     secret = next(s for s in cluster.view.secrets if s.spec.name == "shop_key" and not s.replaced_by)
     assert (config.spec.data, secret.spec.data) == (b"two", b"changed")

@@ -1,0 +1,67 @@
+"""`service wait` and `stack wait`: the wait that a command with `--detach` has left out."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.updatestate import ROLLED_BACK
+from swarmlet.cli.wait.progress import wait_for_goals
+from swarmlet.cli.wait.result import CommandResult
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.requests import stack_filter
+from swarmlet.control.resources.revisions import is_of_project
+from swarmlet.convergence.goal import Goal
+from swarmlet.rules.commands.records import describe_work, stack_subject, unfinished
+
+
+def wait_for_stack(client: Client, name: str, flags: Mapping[str, Any], result: CommandResult) -> None:
+    """Waits for all services of the stack. Raises CliError, also if a command has not reached them all."""
+    work = client.read(client.control.GetWork, pb.GetWorkRequest(name=stack_subject(name))).work
+    services = client.find(pb.Service, stack_filter(name))
+    if not services:
+        raise CliError(f"nothing found in stack: {name}")
+    others = [
+        f'{describe_work(record)} has not finished, so services may lack its changes: see "swarmlet status"'
+        for record in unfinished(work)[-1:]
+    ]
+    wait_for_detached(client, services, flags, result, others)
+
+
+def wait_for_detached(
+    client: Client,
+    services: Sequence[pb.Service],
+    flags: Mapping[str, Any],
+    result: CommandResult,
+    others: Sequence[str] = (),
+) -> None:
+    """Waits for the last change of each service. Raises CliError for those that fail, and `others`."""
+    request = pb.ListRevisionsRequest(reference=services[0].id)
+    wait_for_goals(
+        client,
+        [_goal_of(client, service) for service in services],
+        timeout=flags["wait_timeout"],
+        quiet=flags["quiet"],
+        result=result,
+        others=others,
+        awaits_start=is_of_project([*client.read(client.control.ListRevisions, request).revisions]),
+    )
+
+
+def _goal_of(client: Client, service: pb.Service) -> Goal:
+    """Returns the goal of the command that has changed the service last."""
+    status, must_complete = service.update_status, service.dependencies.must_complete
+    if not (status.failure and status.state in ROLLED_BACK):
+        has_rolled = status.HasField("completed_at") or status.state == pb.UPDATE_STATE_HELD
+        return Goal(service, must_complete=must_complete, has_rolled=has_rolled)
+    # The command has asked for the version before the automatic rollback. Only its tasks still name it.
+    tasks = client.find(pb.Task, pb.Filter(key="service", values=[service.id]))
+    began_ns, version = status.started_at.ToNanoseconds(), service.spec_version.index
+    versions = [task.spec_version.index for task in tasks if task.created_at.ToNanoseconds() >= began_ns]
+    requested = deepcopy(service)
+    requested.spec_version.index = min([version - 1, *versions])
+    requested.ClearField("update_status")
+    return Goal(requested, must_complete=must_complete)

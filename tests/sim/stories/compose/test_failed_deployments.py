@@ -1,0 +1,285 @@
+"""What a script gets of a deployment: its rollback on failure, its result, the waits and the history."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import yaml
+
+from swarmlet.api import pb
+from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.story import story
+from tests.sim.harness.world.cluster_world import run_in
+from tests.sim.stories.compose.releases import behave, images, run, stored
+from tests.simulated import Behaviour
+
+UNDO = "--rollback-on-failure"
+ACTIONS = ({"action": "pause"}, {"action": "rollback"})
+TOOLS = ({"tool": "stack"}, {"tool": "compose"})
+
+
+def release(operator, version, *, bad="", action="pause", replicas=2, db="redis:1", **more):
+    """Writes the file of a release, in which the service `bad` crashes. Returns the deploying command."""
+    image = f"ok:{version}"
+    services = {
+        "web": {
+            "image": image,
+            "deploy": {"replicas": replicas, "update_config": {"failure_action": action}},
+        },
+        "worker": {"image": image},
+        "cron": {"image": image, "deploy": {"mode": "replicated-job"}, "x-swarmlet": {"cron": "0 3 * * *"}},
+        "db": {"image": db, "deploy": {"placement": {"constraints": ["node.hostname==w0"]}}},
+        **more,
+    }
+    (path := operator._directory / "compose.yaml").write_text(yaml.safe_dump({"services": services}))
+
+    def choose(task):
+        if (task.service_name, task.spec.container_spec.image) == (f"shop_{bad}", image):
+            return Behaviour(start_seconds=1.0, run_seconds=1.0, exit_code=1)
+        return None
+
+    behave(operator, choose)
+    if operator.case.get("tool") == "compose":
+        return f"compose -f {path} -p shop up --pull never"
+    return f"stack deploy --resolve-image never -c {path} shop"
+
+
+def specified(operator):
+    keys = ("web", "worker", "cron", "db")
+    return [stored(operator, f"shop_{key}").spec.task_template.container_spec.image for key in keys]
+
+
+async def report(operator, line, status):
+    """Returns the command's JSON, with its services by key."""
+    result = await operator.run(f"{line} --format json")
+    assert result.status == status, result.stderr
+    document = json.loads(result.stdout)
+    return document | {row["Name"].removeprefix("shop_"): row for row in document["Services"]}
+
+
+async def history(operator):
+    rows = map(json.loads, (await run(operator, "stack history --format json shop")).splitlines())
+    return [(row["Steps"], row["Outcome"], row["Images"]) for row in rows]
+
+
+@story(
+    on_workers,
+    {"tool": "stack", "bad": "web", "action": "pause"},
+    {"tool": "stack", "bad": "worker", "action": "rollback"},
+    {"tool": "compose", "bad": "web", "action": "pause"},
+)
+async def test_a_failed_deployment_is_undone_except_for_its_updated_database(operator):
+    bad, action = operator.case["bad"], operator.case["action"]
+    await run(operator, release(operator, 1, action=action))
+
+    line = release(operator, 2, bad=bad, action=action, db="redis:2", replicas=3)
+    result = await report(operator, f"{line} {UNDO}", 1)
+
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:2"]
+    assert images(operator, "shop_web") + images(operator, "shop_worker") == ["ok:1"] * 4
+    assert [row["Outcome"] for row in result["Services"]] == [
+        "rolled_back",
+        "converged",
+        *["rolled_back"] * 2,
+    ]
+    assert [row["Name"] for row in result["Services"] if row["Reason"]] == [f"shop_{bad}"]
+    assert (result["Outcome"], result[bad]["Image"], result[bad]["Revision"]) == ("rolled_back", "ok:1", 3)
+    assert "service rollback" not in result["Error"]
+    assert [text.split()[:3] for text in result["NotUndone"]] == [
+        ["database", "shop_db", "keeps"],
+        ["service", "shop_web", "keeps"],
+    ]
+    await run(operator, "status")
+    assert (await history(operator))[-1][:2] == (1, "failed, partly rolled back")
+    await run(operator, result["NotUndone"][0].split('"')[1].removeprefix("swarmlet "))
+    assert images(operator, "shop_db") == ["redis:1"]
+
+
+@story(on_workers)
+async def test_a_database_whose_own_update_fails_is_rolled_back(operator):
+    await run(operator, release(operator, 1))
+    line = release(operator, 2, db="redis:2")
+    crash = Behaviour(run_seconds=1.0, exit_code=1)
+    behave(operator, lambda task: crash if task.spec.container_spec.image == "redis:2" else None)
+
+    output = await run(operator, f"{line} {UNDO}", 1)
+
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:1"]
+    assert output.endswith("The deployment of shop has failed in shop_db, and was undone\n")
+
+
+@story(on_workers, *ACTIONS)
+async def test_a_retry_also_undoes_what_the_first_attempt_has_changed(operator):
+    await run(operator, release(operator, 1, **operator.case))
+    line = release(operator, 2, bad="web", **operator.case)
+    assert "`swarmlet stack rollback shop`" in await run(operator, line, 1)
+
+    await run(operator, f"{line} {UNDO}", 1)
+
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:1"]
+
+
+@story(on_workers, {"flag": ""}, {"flag": UNDO})
+async def test_no_rollback_is_made_or_offered_for_an_unchanged_service(operator):
+    await run(operator, release(operator, 1))
+    await run(operator, "node update --availability drain w0")
+
+    output = await run(operator, f"{release(operator, 2)} --wait-timeout 20s {operator.case['flag']}", 1)
+
+    assert specified(operator) == ["ok:2", "ok:2", "ok:2", "redis:1"]
+    assert "rollback" not in output
+
+
+@story(on_workers, tool="compose")
+async def test_a_failed_restart_does_not_undo_the_release_before_it(operator):
+    await run(operator, release(operator, 1))
+    await run(operator, release(operator, 2))
+
+    for flags in ("--force-recreate", ""):
+        output = await run(operator, f"{release(operator, 2, bad='web')} {flags} {UNDO}", 1)
+
+        assert specified(operator) == ["ok:2", "ok:2", "ok:2", "redis:1"]
+        assert "only scaled or restarted" in output
+
+
+@story(on_workers, {"has_record": True}, {"has_record": False})
+async def test_a_later_change_by_a_colleague_is_not_undone(operator):
+    await run(operator, release(operator, 1))
+    deploying = asyncio.ensure_future(operator.run(f"{release(operator, 2, bad='web')} {UNDO}"))
+    await operator.world.until(lambda: specified(operator)[:3] == ["ok:2"] * 3, 30)
+    leader, worker = operator.world.leader(), stored(operator, "shop_worker")
+
+    async def change():
+        if operator.case["has_record"]:
+            request = pb.BeginWorkRequest(spec=pb.WorkSpec(name="stack shop", kind="stack deploy"))
+            request.seen_id = operator._view.work.by_name("stack shop").id
+            await leader.control.begin_work(request)
+            return
+        update = pb.UpdateServiceRequest(service_id=worker.id, version=worker.version.index, spec=worker.spec)
+        update.spec.task_template.container_spec.env.append("HOTFIX=1")
+        await leader.control.update_service(update)
+
+    await run_in(leader.listener.process, change)
+    result = await deploying
+
+    assert specified(operator) == ["ok:2", "ok:2", "ok:2", "redis:1"]
+    assert result.status == 1
+    assert result.stderr.endswith("and was not undone\n")
+    assert ("has overtaken" if operator.case["has_record"] else "was changed since") in result.stderr
+    await run(operator, "stack rollback --force shop")
+
+
+@story(on_workers, {"flag": ""}, {"flag": UNDO})
+async def test_status_is_well_after_an_automatic_rollback_and_that_of_the_stack(operator):
+    await run(operator, release(operator, 1, action="rollback"))
+    await run(operator, f"{release(operator, 2, bad='web', action='rollback')} {operator.case['flag']}", 1)
+
+    if not operator.case["flag"]:
+        await run(operator, "status", 1)
+        await run(operator, "stack rollback shop")
+
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:1"]
+    await run(operator, "status")
+
+
+@story(on_workers, *TOOLS)
+async def test_a_script_reads_what_has_changed_and_what_runs(operator):
+    await run(operator, release(operator, 1))
+
+    failed = await report(operator, release(operator, 2, bad="web"), 1)
+    updated = await report(operator, "service update --no-resolve-image --image ok:3 shop_web", 0)
+    unchanged = await report(operator, "service update shop_web", 0)
+    refused = await report(operator, release(operator, 3, api={"image": "ok:1", "secrets": ["missing"]}), 1)
+
+    keys = ("Changed", "Outcome", "Revision", "Image")
+    assert [[row[key] for key in keys] for row in (failed["web"], failed["worker"], failed["db"])] == [
+        [True, "paused", 1, "ok:1"],
+        [True, "converged", 2, "ok:2"],
+        [False, "converged", 1, "redis:1"],
+    ]
+    assert failed["web"]["Reason"].startswith("shop_web.")
+    assert [updated["web"][key] for key in keys] == [True, "converged", 3, "ok:3"]
+    assert (unchanged["Outcome"], unchanged["Changed"]) == ("succeeded", False)
+    assert (refused["Outcome"], refused["Services"]) == ("failed", [])
+    assert "missing" in refused["Error"]
+
+
+@story(on_workers, *({**case, "delay": delay} for case in ACTIONS for delay in (0, 60)))
+async def test_a_wait_has_the_verdict_of_the_detached_command(operator):
+    action = operator.case["action"]
+    for version, bad in ((1, ""), (2, "web"), (3, "")):
+        begun = await report(operator, f"{release(operator, version, bad=bad, action=action)} --detach", 0)
+        await asyncio.sleep(operator.case["delay"])
+
+        result = await report(operator, "stack wait shop", int(bool(bad)))
+        output = await run(operator, "service wait shop_web", int(bool(bad)))
+
+        failure = "paused" if action == "pause" else "rolled_back"
+        assert (begun["Outcome"], result["web"]["Outcome"]) == ("pending", failure if bad else "converged")
+        assert ("non-zero exit (1)" in output) == bool(bad)
+        assert images(operator, "shop_worker") == [f"ok:{version}"]
+
+
+@story(on_workers)
+async def test_a_wait_fails_for_a_deployment_that_has_not_reached_all_services(operator):
+    later = {"image": "ok:1", "depends_on": {"web": {"condition": "service_healthy"}}}
+    await run(operator, release(operator, 1))
+    result = await report(operator, release(operator, 2, bad="web", later=later), 1)
+    await run(operator, "service rollback shop_web")
+
+    assert '"stack deploy"' in await run(operator, "stack wait shop", 1)
+    assert (result["later"]["Outcome"], result["later"]["Revision"]) == ("skipped", None)
+
+
+@story(on_workers)
+async def test_the_history_has_outcomes_images_and_the_steps_of_a_rollback(operator):
+    await run(operator, release(operator, 1))
+    await run(operator, release(operator, 2))
+    await run(operator, release(operator, 3, bad="web"), 1)
+    await run(operator, release(operator, 4, db="redis:2"))
+    rows = await history(operator)
+
+    await run(operator, "stack rollback --steps 3 shop")
+
+    assert rows == [
+        (4, "deployed", "ok:1 (cron, web, worker), redis:1 (db)"),
+        (3, "deployed", "ok:2 (cron, web, worker)"),
+        (2, "failed", "ok:3 (cron, web, worker)"),
+        (1, "deployed", "ok:4 (cron, web, worker), redis:2 (db)"),
+    ]
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:1"]
+    outcomes = [outcome for _, outcome, _ in await history(operator)]
+    assert outcomes == ["deployed", "rolled back", "failed, rolled back", "rolled back"]
+
+
+@story(on_workers, *TOOLS)
+async def test_a_log_has_a_line_for_each_replaced_replica_and_ends_with_the_result(operator):
+    created = await run(operator, release(operator, 1))
+    updated = (await operator.run(release(operator, 2))).stdout.splitlines()
+    repeated = (await operator.run(release(operator, 2))).stdout
+
+    assert "replaced" not in created
+    replaced = sorted(line.partition(":")[0] for line in updated if ": replaced" in line)
+    assert replaced == ["shop_web.1", "shop_web.2", "shop_worker.1"]
+    assert updated[-1] == "Deployed shop: 3 of 4 services changed"
+    assert repeated == "Nothing has changed in shop\n"
+
+
+@story(on_workers, *TOOLS)
+async def test_a_detached_deployment_cannot_roll_itself_back(operator):
+    assert "leave out --detach" in await run(operator, f"{release(operator, 1)} -d {UNDO}", 1)
+    assert not operator.services()
+
+
+@story(on_workers)
+async def test_a_rollback_that_fails_too_is_not_reported_as_done(operator):
+    await run(operator, release(operator, 1))
+    line, crash = release(operator, 2), Behaviour(run_seconds=1.0, exit_code=1)
+    behave(operator, lambda task: crash if task.service_name == "shop_worker" else None)
+
+    result = await operator.run(f"{line} {UNDO} --format json")
+
+    assert (result.status, json.loads(result.stdout)["Outcome"]) == (1, "failed")
+    assert result.stderr.endswith("has failed in shop_worker, and so has its rollback\n")
+    await run(operator, "status", 1)
