@@ -42,6 +42,8 @@ def validate_schedule(schedule: pb.Schedule) -> None:
     """Raises InvalidArgument for an invalid schedule, or one that never comes due."""
     if len(schedule.cron) > CRON_LENGTH_MAX:
         raise InvalidArgument(f"invalid cron expression: Must be {CRON_LENGTH_MAX} characters or fewer")
+    if schedule.timeout_ns < 0:
+        raise InvalidArgument("cron-timeout cannot be negative")
     try:
         zone = _zone(schedule)
     except (KeyError, ValueError, OSError):

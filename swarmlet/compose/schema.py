@@ -173,6 +173,7 @@ SCHEDULE = Record(
         "cron": Text(api="Cron"),
         "cron_concurrency": Word(("forbid", "allow", "replace"), "forbid", api="Concurrency"),
         "cron_missed": Word(("skip", "run"), "skip", api="Missed"),
+        "cron_timeout": Duration(api="Timeout"),
         "cron_timezone": Text(api="TimeZone"),
     }
 )

@@ -11,6 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.jobs import is_run_finished, schedule_of
 from swarmlet.control.serving.frontend import pin_image, rebuild_warnings
 from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.images import pins_itself, registry_auth
@@ -123,6 +124,9 @@ def _to_docker_service(request: web.Request, service: pb.Service) -> dict[str, A
         document["UpdateStatus"]["State"] = "paused"
     elif status.output:
         document["UpdateStatus"]["Message"] = f"{status.message}\n{status.output}"
+    elif _applies_to_later_runs(service):
+        # Docker's client would wait for the present run, which may be over or may never have begun.
+        document["UpdateStatus"] = {"State": "completed", "Message": "the update applies to later runs"}
     document["Endpoint"] = _to_docker_endpoint(service)
     # Not after any later change, such as another client's update or a rollback.
     if request.app[UNCHANGED].get(service.id) == service.version.index:
@@ -133,6 +137,14 @@ def _to_docker_service(request: web.Request, service: pb.Service) -> dict[str, A
     elif service.HasField("previous_spec"):
         document["PreviousSpec"] = _to_docker_spec(service.previous_spec)
     return document
+
+
+def _applies_to_later_runs(service: pb.Service) -> bool:
+    """Whether the service is a scheduled job, or was one until its last update, and awaits no forced run."""
+    specs = (service.spec, service.previous_spec)
+    is_forced = service.spec.task_template.force_update > service.previous_spec.task_template.force_update
+    awaits_run = is_forced and not is_run_finished(service.job_status)
+    return any(schedule_of(spec.mode) is not None for spec in specs) and not awaits_run
 
 
 def _to_docker_endpoint(service: pb.Service) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, has_completed, is_ready, ready_since
+from swarmlet.rules.tasks.restart_policy import policy_of
 from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)
@@ -83,7 +84,7 @@ class FailureLog:
 
 def _window_seconds(task: pb.Task) -> float:
     """Returns for how long the task's failure counts: longer if a growing delay keeps the failures apart."""
-    return FAILURES_WINDOW.total_seconds() + (FAILURES_MAX - 1) * task.spec.restart_policy.max_delay_ns / 1e9
+    return FAILURES_WINDOW.total_seconds() + (FAILURES_MAX - 1) * policy_of(task).max_delay_ns / 1e9
 
 
 def _works_since(view: Tables, service_id: str, failed_at: Mapping[str, float]) -> float:

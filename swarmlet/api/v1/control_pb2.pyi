@@ -68,6 +68,8 @@ class _LossKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LossKind.Val
     """An update stops all replicas of a published service before a new one serves."""
     LOSS_KIND_OUTAGE: _LossKind.ValueType  # 150
     """A service has no task for as long as a node is drained."""
+    LOSS_KIND_TASK: _LossKind.ValueType  # 151
+    """No warning: what becomes of a task that has to leave its node, or that there is no such task."""
 
 class LossKind(_LossKind, metaclass=_LossKindEnumTypeWrapper): ...
 
@@ -91,6 +93,8 @@ LOSS_KIND_DOWNTIME: LossKind.ValueType  # 110
 """An update stops all replicas of a published service before a new one serves."""
 LOSS_KIND_OUTAGE: LossKind.ValueType  # 150
 """A service has no task for as long as a node is drained."""
+LOSS_KIND_TASK: LossKind.ValueType  # 151
+"""No warning: what becomes of a task that has to leave its node, or that there is no such task."""
 Global___LossKind: _TypeAlias = LossKind  # noqa: Y015
 
 class _FindingSeverity:
@@ -939,6 +943,7 @@ class PreviewLossesRequest(_message.Message):
     FOREIGN_SERVICE_NAMES_FIELD_NUMBER: _builtins.int
     OVERRIDDEN_STACK_FIELD_NUMBER: _builtins.int
     FINDS_OUTAGES_FIELD_NUMBER: _builtins.int
+    LISTS_TASKS_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     """Of a deployment. The stack's services that are named neither in `specs` nor below are orphans."""
     is_project: _builtins.bool
@@ -949,6 +954,8 @@ class PreviewLossesRequest(_message.Message):
     """The name that the project's files give it, if the user has chosen another, as for a staging copy."""
     finds_outages: _builtins.bool
     """Also find LOSS_KIND_OUTAGE for `nodes`, which takes a trial of the whole swarm."""
+    lists_tasks: _builtins.bool
+    """Also return LOSS_KIND_TASK for `nodes`, from the same trial."""
     @_builtins.property
     def specs(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """A name that a service has means that service."""
@@ -983,10 +990,11 @@ class PreviewLossesRequest(_message.Message):
         foreign_service_names: _abc.Iterable[_builtins.str] | None = ...,
         overridden_stack: _builtins.str = ...,
         finds_outages: _builtins.bool = ...,
+        lists_tasks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finds_outages", b"finds_outages", "foreign_service_names", b"foreign_service_names", "is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "overridden_stack", b"overridden_stack", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finds_outages", b"finds_outages", "foreign_service_names", b"foreign_service_names", "is_project", b"is_project", "is_rollback", b"is_rollback", "lists_tasks", b"lists_tasks", "nodes", b"nodes", "other_service_names", b"other_service_names", "overridden_stack", b"overridden_stack", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

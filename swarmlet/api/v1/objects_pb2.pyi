@@ -3983,6 +3983,8 @@ class Task(_message.Message):
     STOP_SIGNALLED_AT_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     RESTART_PERMIT_FIELD_NUMBER: _builtins.int
+    IS_SCHEDULED_FIELD_NUMBER: _builtins.int
+    EXCEEDED_TIMEOUT_NS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -4040,6 +4042,10 @@ class Task(_message.Message):
     """
     stop_signalled_at: _builtins.float
     """When it got its stop signal, in seconds of its host's monotonic clock. Set only in its node's own records."""
+    is_scheduled: _builtins.bool
+    """Its job had a schedule when it was created."""
+    exceeded_timeout_ns: _builtins.int
+    """With `evicted`: the schedule's timeout, if that is the reason."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -4153,10 +4159,12 @@ class Task(_message.Message):
         stop_signalled_at: _builtins.float | None = ...,
         replaces: Global___Replacement | None = ...,
         restart_permit: Global___RestartPermit | None = ...,
+        is_scheduled: _builtins.bool = ...,
+        exceeded_timeout_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "exceeded_timeout_ns", b"exceeded_timeout_ns", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "is_scheduled", b"is_scheduled", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

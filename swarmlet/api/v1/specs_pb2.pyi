@@ -1615,12 +1615,15 @@ class Schedule(_message.Message):
     TIME_ZONE_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
+    TIMEOUT_NS_FIELD_NUMBER: _builtins.int
     cron: _builtins.str
     """Five fields as in crontab(5), or six that begin with the seconds."""
     time_zone: _builtins.str
     """A name like "Europe/Berlin"; empty is UTC."""
     concurrency: Global___ScheduleConcurrency.ValueType
     missed: Global___ScheduleMissed.ValueType
+    timeout_ns: _builtins.int
+    """A task that has run for this long is stopped, counts as failed, and is not retried. 0: no limit."""
     def __init__(
         self,
         *,
@@ -1628,10 +1631,11 @@ class Schedule(_message.Message):
         time_zone: _builtins.str = ...,
         concurrency: Global___ScheduleConcurrency.ValueType = ...,
         missed: Global___ScheduleMissed.ValueType = ...,
+        timeout_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "cron", b"cron", "missed", b"missed", "time_zone", b"time_zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "cron", b"cron", "missed", b"missed", "time_zone", b"time_zone", "timeout_ns", b"timeout_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -162,6 +162,7 @@ def inspect_node(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any)
     default=True,
     help="Exit immediately instead of waiting for a drain to end (default true)",
 )
+@BoolFlag.option("--dry-run", help="Show which tasks would move, stop or wait, and change nothing")
 @click.option("--label-add", multiple=True, metavar="list", help='Add or update a node label ("key=value")')
 @click.option("--label-rm", multiple=True, metavar="list", help="Remove a node label if exists")
 @click.option(
@@ -176,6 +177,7 @@ def update(
     args: tuple[str, ...],
     availability: str | None,
     detach: bool,
+    dry_run: bool,
     label_add: tuple[str, ...],
     label_rm: tuple[str, ...],
     role: str | None,
@@ -208,6 +210,9 @@ def update(
     if role is not None and roles[role.lower()] == pb.NODE_ROLE_WORKER:
         # Refuses an ambiguous host name.
         client.only_node(args[0])
+    if dry_run:
+        _preview(client, args[0], edit, finds_outages=is_drain)
+        return
     _change(client, args[0], edit, finds_outages=is_drain)
     click.echo(args[0])
     if not detach:
@@ -303,6 +308,21 @@ def _change(
 
     response = client.update(pb.Node, reference, edit_and_warn, force=force, losses_shown=True)
     warn(response.warnings, f"WARNING: {reference}: ")
+
+
+def _preview(client: Client, reference: str, edit: Callable[[pb.Node], None], *, finds_outages: bool) -> None:
+    """Prints the warnings of `_change`, and what would become of the node's tasks. Raises CliError."""
+    from swarmlet.rules.commands.losses import describe_loss, without_explained_outages
+
+    swarm_node = client.get(pb.Node, reference)
+    edit(swarm_node)
+    losses = losses_of(client, nodes=[swarm_node], finds_outages=finds_outages, lists_tasks=True)
+    lines = [loss.text for loss in losses if loss.kind == pb.LOSS_KIND_TASK]
+    if not lines:
+        raise CliError(TOO_OLD)
+    warnings = (loss for loss in without_explained_outages(losses) if loss.kind != pb.LOSS_KIND_TASK)
+    Warnings().give(map(describe_loss, warnings), asks=False)
+    echo("\n".join(lines))
 
 
 def _known_losses(client: Client, **change: Any) -> Sequence[pb.Loss]:

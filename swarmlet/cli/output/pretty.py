@@ -130,6 +130,8 @@ def _schedule_lines(service: pb.Service, now: datetime) -> Iterator[str]:
     yield f" Time zone:\t{schedule.time_zone or 'UTC'}"
     yield f" Concurrency:\t{word_of(pb.ScheduleConcurrency, schedule.concurrency)}"
     yield f" Missed runs:\t{word_of(pb.ScheduleMissed, schedule.missed)}"
+    if schedule.timeout_ns:
+        yield f" Timeout:\t{format_duration(schedule.timeout_ns)}"
     if status.HasField("last_execution"):
         yield f" Last run:\t{ago(status.last_execution, now)}"
     if status.HasField("next_run"):

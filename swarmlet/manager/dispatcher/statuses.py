@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple, TypeGuard
@@ -27,6 +28,7 @@ from swarmlet.store.hostnames import note_hostname
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.util.histogram import SIZES, Histogram
+from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import TaskSet
 
 BATCH_SECONDS = 0.025
@@ -183,9 +185,13 @@ def _accepts(task: pb.Task | None, node_id: str, status: pb.TaskStatus) -> TypeG
 def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
     """Returns the status to store for an agent's report, keeping what the managers recorded on the task.
 
-    That is the `interrupted` flag, or the error of a misplaced task or a lost node. FAILED becomes SHUTDOWN
-    for a task that was meant to stop, unless it may return to its slot and is never restarted.
+    That is the `interrupted` flag, or the error of a timeout, a misplaced task or a lost node. FAILED becomes
+    SHUTDOWN for a task that was meant to stop, unless it may return to its slot and is never restarted.
     """
+    if task.exceeded_timeout_ns and status.state == pb.TASK_STATE_FAILED:
+        # Its agent takes every eviction for a failed health check.
+        status = deepcopy(status)
+        status.err = f"task: stopped after its cron timeout of {format_duration(task.exceeded_timeout_ns)}"
     if taskstate.is_to_run(task.desired_state) and not task.status.interrupted:
         return status
     stored = pb.TaskStatus()

@@ -23,10 +23,11 @@ STEP_BACK_MAX = timedelta(days=1)
 """If the clock is set back by more than this, a schedule follows the new time at once."""
 
 
-def plan_schedule(
-    context: PlanContext, schedule: pb.Schedule, *, is_running: bool, plan: ReconcilePlan
-) -> None:
-    """Plans to start or skip a job's run that is due; otherwise schedules the next run."""
+def plan_schedule(context: PlanContext, schedule: pb.Schedule, active: set[int], plan: ReconcilePlan) -> None:
+    """Plans to start or skip a job's run that is due; otherwise schedules the next run.
+
+    `active` are the iterations that are at work. A new run replaces all others, whatever the concurrency.
+    """
     status = context.service.job_status
     if not status.HasField("next_run"):
         plan.edits.append(_set_next_run(context, next_run(schedule, context.now)))
@@ -38,7 +39,7 @@ def plan_schedule(
     elif due > context.now:
         plan.requeue_at(due)
     else:
-        plan.edits.append(_begin_or_skip(context, schedule, due, is_running=is_running))
+        plan.edits.append(_begin_or_skip(context, schedule, due, active))
 
 
 def _latest_due(schedule: pb.Schedule, last_run: datetime, now: datetime) -> datetime:
@@ -56,33 +57,34 @@ def _latest_due(schedule: pb.Schedule, last_run: datetime, now: datetime) -> dat
 
 @edit
 def _begin_or_skip(
-    tx: Transaction, context: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool
+    tx: Transaction, context: PlanContext, schedule: pb.Schedule, due: datetime, active: set[int]
 ) -> None:
     """Starts the due run or records why it is skipped, and stores the time of the next run."""
     service = unchanged_service(tx, context.service)
     if service is None:
         return
-    reason = _reason_to_skip(context, schedule, due, is_running=is_running)
+    reason = _reason_to_skip(context, schedule, due, active)
     with tx.edit(service) as changed:
         status = changed.job_status
         if reason:
             note_skipped(status, due, reason)
         else:
-            is_concurrent = is_running and schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW
-            begin_run(status, context.now, beside=is_concurrent)
+            begin_run(status, context.now)
+            if schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW:
+                status.earlier_iterations.extend(sorted(active))
         status.next_run.FromDatetime(next_run(schedule, context.now))
 
 
-def _reason_to_skip(context: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool) -> str:
+def _reason_to_skip(context: PlanContext, schedule: pb.Schedule, due: datetime, active: set[int]) -> str:
     """Returns why the run that is due is skipped; empty if it may begin."""
     if are_paused(context.view):
         return "schedules are paused"
     newest = next_run(schedule, max(due - timedelta(seconds=1), context.now - LATE_MAX))
     if newest > context.now and schedule.missed == pb.SCHEDULE_MISSED_SKIP:
         return "no manager led at that time"
-    if is_running and schedule.concurrency == pb.SCHEDULE_CONCURRENCY_FORBID:
+    if active and schedule.concurrency == pb.SCHEDULE_CONCURRENCY_FORBID:
         return "the previous run had not ended"
-    if is_running and len(context.service.job_status.earlier_iterations) >= RUNS_AT_ONCE_MAX - 1:
+    if len(active) >= RUNS_AT_ONCE_MAX:
         return f"{RUNS_AT_ONCE_MAX} earlier runs had not ended"
     return ""
 

@@ -9,15 +9,24 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
+from datetime import datetime
 from itertools import count
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_run_finished, runs_of, schedule_of
+from swarmlet.api.jobs import is_run_finished, job_of, runs_of, schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
+from swarmlet.api.taskstate import (
+    has_completed,
+    is_desired_ready,
+    is_desired_up,
+    is_occupying,
+    is_running,
+    is_terminal,
+)
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.cron import plan_schedule
 from swarmlet.manager.orchestrator.replacement import fill, replace
+from swarmlet.manager.orchestrator.restart import start_is_due
 from swarmlet.manager.orchestrator.services import (
     NEW_SLOTS_PER_PASS_MAX,
     ContextOf,
@@ -25,11 +34,19 @@ from swarmlet.manager.orchestrator.services import (
     plan_slot,
     remove_all,
 )
-from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchanged_service
-from swarmlet.manager.reconcile import ReconcilePlan, edit
+from swarmlet.manager.orchestrator.tasks import (
+    NodeFit,
+    has_elapsed,
+    mode_of,
+    stop,
+    time_of,
+    unchanged_service,
+)
+from swarmlet.manager.reconcile import ReconcilePlan, edit, patch
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.nodes.global_nodes import has_matching_node
+from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import is_given_up, may_follow, waits_for_node
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
@@ -45,6 +62,8 @@ class _Run:
     at_work: set[SlotKey] = field(default_factory=set)
     given_up: set[SlotKey] = field(default_factory=set)
     """Abandoned slots: the task failed and may not be restarted, or a global job's node cannot run it."""
+    delayed: set[SlotKey] = field(default_factory=set)
+    """The slots at work whose task only waits for its restart delay."""
     tasks: dict[SlotKey, list[pb.Task]] = field(default_factory=dict)
     """The run's tasks that have not completed, by slot."""
 
@@ -94,7 +113,9 @@ def _plan_job(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     if ended:
         plan.edits.append(_finish_runs(context, ended))
     elif schedule is not None:
-        plan_schedule(context, schedule, is_running=bool(unfinished), plan=plan)
+        # A run that only waits for retries yields to the next one.
+        waiting = {run.iteration for run in runs.values() if run.delayed and run.delayed == run.at_work}
+        plan_schedule(context, schedule, unfinished - waiting, plan)
 
 
 def _awaits_nodes(context: PlanContext) -> bool:
@@ -134,6 +155,8 @@ def _plan_slot(
         return
     # The next run need not wait for a node that cannot run this task.
     (run.given_up if context.is_global and waits_for_node(task) else run.at_work).add(key)
+    if key in run.at_work and _awaits_retry(task, context.now):
+        run.delayed.add(key)
     if is_unreachable and not may_follow(task, slot.tasks):
         # The unreachable task may still complete, and must not be started again.
         return
@@ -141,7 +164,23 @@ def _plan_slot(
         # A run continues through an update, which may however fix what keeps a task from starting.
         plan.edits.append(replace(context, task, pb.REPLACEMENT_CAUSE_UPDATE))
         return
+    _plan_timeout(context, task, plan)
     plan_slot(context, slot, plan)
+
+
+def _plan_timeout(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> None:
+    """Evicts a task that has run for its schedule's timeout, so that it ends as Failed."""
+    limit_ns = job_of(context.service.spec.mode).schedule.timeout_ns
+    is_limited = limit_ns and is_running(task) and not task.evicted
+    if is_limited and has_elapsed(
+        time_of(task.running_since), timedelta_from_ns(limit_ns), context.now, plan
+    ):
+        plan.edits.append(patch(task, is_running, evicted=True, exceeded_timeout_ns=limit_ns))
+
+
+def _awaits_retry(task: pb.Task, now: datetime) -> bool:
+    """Whether a desired task has failed, or waits for its restart delay."""
+    return is_terminal(task.status.state) or (is_desired_ready(task) and not start_is_due(task, now))
 
 
 def _fill_slots(
@@ -170,6 +209,7 @@ def _fill_slots(
             left -= 1
             if key not in stopping:
                 capacity -= 1
+                run.at_work.add(key)
                 plan.edits.append(fill(context, key[1], key[2], (), run=run.iteration))
         yield
     return is_unfinished

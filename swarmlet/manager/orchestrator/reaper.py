@@ -3,8 +3,8 @@
 A task is deleted once it is meant to be removed and has stopped (or was never assigned to a node). Each slot
 keeps its newest ended tasks, up to the cluster's task history limit. It keeps more if the restart policy
 counts them, and the task that an update has replaced until that update is over. The completed tasks of a
-job's run stay until the next run. Rejected tasks stay while they show which nodes cannot run the service
-(`rules.nodes.rejections`).
+job's run stay until the next run, and a job's slot keeps its last success and the first failure after that.
+Rejected tasks stay while they show which nodes cannot run the service (`rules.nodes.rejections`).
 
 A service that is scaled to 0 keeps its history, also once it starts again, so that users can read its logs.
 Those tasks have the desired state REMOVE, and so they count as no replica.
@@ -20,7 +20,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.modes import is_global
+from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import (
     ended_at,
     has_completed,
@@ -36,7 +36,15 @@ from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.nodes.global_nodes import has_matching_node
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
 from swarmlet.rules.services.revision import Revision
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, ended_by_itself, is_attempt, slot_order
+from swarmlet.rules.tasks.slot_tasks import (
+    SlotTasks,
+    age_order,
+    ended_by_itself,
+    first_failure,
+    is_attempt,
+    last_success,
+    slot_order,
+)
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -185,6 +193,8 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         # Keep the attempts that the restart policy counts, even if drains have added many newer tasks.
         counted = [task.id for task in history if attempts and is_attempt(task)][-attempts - 1 :]
         needed = {*counted, *_excused_rejections(service, tasks), *_replaced_by_update(view, service, tasks)}
+        if is_job(service.spec.mode):
+            needed.update(task.id for task in (last_success(tasks), first_failure(tasks)) if task)
         forgotten += (task for task in history[: len(history) - kept] if task.id not in needed)
     return [*archiving, *(_forget(task.id) for task in forgotten)]
 

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
-from swarmlet.rules.tasks.restart_policy import delay_before, restarts_in_a_row
+from swarmlet.rules.tasks.restart_policy import delay_before, policy_of, restarts_in_a_row
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself
 
 
@@ -27,12 +27,12 @@ def restarts_after(ended: pb.Task) -> int:
     lifetime = (
         ended_at(ended) - time_of(ended.running_since) if ended.HasField("running_since") else timedelta()
     )
-    return restarts_in_a_row(ended.restarts, lifetime, ended.spec.restart_policy)
+    return restarts_in_a_row(ended.restarts, lifetime, policy_of(ended))
 
 
 def start_is_due(task: pb.Task, now: datetime) -> bool:
     """Whether the delay before the task's start is over."""
-    delay = delay_before(task.restarts, task.spec.restart_policy)
+    delay = delay_before(task.restarts, policy_of(task))
     return not task.HasField("start_after") or is_over(time_of(task.start_after), delay, now)
 
 
@@ -46,5 +46,5 @@ def retry_at(ended: pb.Task, now: datetime) -> datetime | None:
         return None
     if ended_at(ended) < time_of(ended.start_after):
         return now
-    delay = delay_before(restarts_after(ended), ended.spec.restart_policy)
+    delay = delay_before(restarts_after(ended), policy_of(ended))
     return now if is_over(ended_at(ended) + delay, delay, now) else ended_at(ended) + delay

@@ -32,7 +32,7 @@ from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, start_prepared
 from swarmlet.manager.reconcile import patch
 from swarmlet.placement.overlap import STAND_IN_DELAY, exclude_each_other, guarded_share
 from swarmlet.rules.services.updates import is_verified
-from swarmlet.rules.tasks.restart_policy import delay_before, timedelta_from_ns
+from swarmlet.rules.tasks.restart_policy import delay_before, policy_of, timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import (
     SlotTasks,
     ended_by_itself,
@@ -358,7 +358,7 @@ def _restart(context: PlanContext, ended: pb.Task) -> Action:
     if start_after is not None and start_after > context.now:
         return _restart_delay(ended, start_after)
     restarts = restart.restarts_after(ended)
-    delay = delay_before(restarts, ended.spec.restart_policy)
+    delay = delay_before(restarts, policy_of(ended))
     if start_after is None and delay and not ended.status.ended_after_probe:
         start_after = context.now + delay
     successor = replace(

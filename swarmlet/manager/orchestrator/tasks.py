@@ -13,6 +13,7 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.jobs import schedule_of
 from swarmlet.api.taskcause import has_cause, set_cause
 from swarmlet.api.taskstate import MISPLACED, awaits_ports, is_desired_up, is_running, is_terminal
 from swarmlet.manager.allocator import AllocationError
@@ -174,6 +175,7 @@ def new_task(
     task.sequence = next_sequence(tx.view, task)
     if run is not None:
         task.job_iteration.index = run
+        task.is_scheduled = schedule_of(spec.mode) is not None
     is_stopped = stopped_until(ClockSteps(tx.view).service(service), now) is not None
     has_to_wait = has_to_wait or is_stopped or bool(service.dependencies.needs)
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else target_state(task)

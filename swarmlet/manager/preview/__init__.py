@@ -52,8 +52,9 @@ def losses_in_steps(
     """
     change = ProposedChange(view, request)
     trial = LossTrial(change, now)
-    drains = DrainBudgets(view, change.nodes, now)
-    outages = OutageTrial(view, change.nodes, now).losses() if request.finds_outages else ()
+    needs_outages = request.finds_outages or request.lists_tasks
+    drains = DrainBudgets(view, change.nodes, now, awaits_successors=needs_outages)
+    outages = OutageTrial(view, change.nodes, now) if needs_outages else None
     yield from [
         *claims_of_removed(change),
         *of_settings(change),
@@ -63,10 +64,14 @@ def losses_in_steps(
         *downtimes(view, request),
     ]
     yield from trial.run()
+    blocked = list(drains.losses(trial))
     for outcome in trial.outcomes:
         yield from path_writers(trial, outcome)
         yield from compare(trial, outcome)
         yield from fewer_replicas(trial, outcome)
-    yield from drains.losses(trial)
+    yield from blocked
     yield from unused_volumes(trial)
-    yield from outages
+    if outages is not None:
+        yield from outages.run()
+        yield from outages.losses() if request.finds_outages else ()
+        yield from outages.list_tasks(trial.held) if request.lists_tasks else ()

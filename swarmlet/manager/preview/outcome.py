@@ -68,6 +68,8 @@ class LossTrial(Trial):
         self.change = change
         self.before = Tables()
         self.outcomes: list[Outcome] = []
+        self.held: set[str] = set()
+        """The names of the tasks that a disruption budget keeps on their node. `DrainBudgets` fills it."""
         view = change.view
         self._affected = [
             (outcome, view.tasks.find("service", outcome.former.id) if outcome.former else [])

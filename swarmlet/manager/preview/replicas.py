@@ -8,8 +8,10 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.budget import Budget, until
+from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.preview.outcome import LossTrial, Outcome
+from swarmlet.placement.overlap import Act
 from swarmlet.rules.services.budget import describe_wait
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.slot_tasks import slot_of
@@ -61,8 +63,13 @@ def _have_own_data(outcome: Outcome) -> bool:
 class DrainBudgets:
     """The replicas that have to leave changed nodes, and their budgets. Reads the state when it is made."""
 
-    def __init__(self, view: Tables, nodes: dict[str, pb.Node], now: datetime) -> None:
-        """Collects the tasks that must leave `nodes`, as these would be after the change, with budgets."""
+    def __init__(
+        self, view: Tables, nodes: dict[str, pb.Node], now: datetime, *, awaits_successors: bool
+    ) -> None:
+        """Collects the tasks that must leave `nodes`, as these would be after the change, with budgets.
+
+        `awaits_successors` holds for a drain. A host that shuts down cannot wait until they are available.
+        """
         leaving = [
             task
             for node_id in nodes
@@ -73,12 +80,17 @@ class DrainBudgets:
         ]
         services = filter(None, map(view.services.get, dict.fromkeys(task.service_id for task in leaving)))
         self._drains = []
+        self._overlapping: set[str] = set()
+        """The ids of the tasks that stop after their successor is available, which any budget allows."""
         for service in services:
             if (budget := Budget(view, service, now)).is_set:
                 members = {member.id for member in budget.members}
                 tasks = [task for task in leaving if task.service_id in members]
                 missing = budget.missing_besides({slot_key(task) for task in tasks})
                 self._drains.append((service, budget, tasks, missing))
+                context = PlanContext(view, service, now)
+                own = (task for task in tasks if awaits_successors and task.service_id == service.id)
+                self._overlapping.update(task.id for task in own if not context.stops_first(task, Act.MOVE))
 
     def losses(self, trial: LossTrial) -> Iterator[pb.Loss]:
         """Yields a loss for each service whose budget blocks the drain. Call it after the trial has run."""
@@ -89,12 +101,15 @@ class DrainBudgets:
             if outcome.former is not None
             and (trial.successor(outcome, slot) or pb.Task()).status.state != pb.TASK_STATE_ASSIGNED
         }
-        for service, budget, tasks, missing in self._drains:
+        for service, budget, leaving, missing in self._drains:
             # They leave in turn. But those that cannot run elsewhere stay missing when the next one leaves.
-            staying_away = sum((task.service_id, slot_of(task)) in unplaced for task in tasks)
-            needed = len(missing) + min(len(tasks), staying_away + 1)
-            if needed <= budget.limit:
+            staying_away = [task for task in leaving if (task.service_id, slot_of(task)) in unplaced]
+            moving = [task for task in leaving if (task.service_id, slot_of(task)) not in unplaced]
+            tasks = [*staying_away, *(task for task in moving if task.id not in self._overlapping)]
+            needed = len(missing) + min(len(tasks), len(staying_away) + 1)
+            if not tasks or needed <= budget.limit:
                 continue
+            trial.held.update(task.name for task in tasks[max(budget.limit - len(missing), 0) :])
             host = trial.change.view.hostname(tasks[0].node_id)
             if needed - len(missing) > budget.limit:
                 names = ", ".join(sorted(task.name for task in tasks))

@@ -15,7 +15,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.monitoring.health import START_SECONDS, Health, failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import WARNING, Evidence, Problem, task_advice
 from swarmlet.monitoring.rows import Row, seconds
-from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks
+from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks, first_failure, group_slots
 from swarmlet.rules.tasks.task_errors import never_started
 
 
@@ -31,7 +31,7 @@ def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: flo
     if failed is not None:
         state = word_of(pb.TaskState, failed.status.state)
         remedy = task_advice(name, Health(reason_state=state, never_started=never_started(failed)))
-        run_problem = problem("fails", failed.status.err, since_of(failed), remedy, failed.id)
+        run_problem = problem("fails", failed.status.err, _failing_since(failed, slots), remedy, failed.id)
         return replace(run_problem, evidence=Evidence.FAILED)
     if health.waiting_since and now - health.waiting_since > START_SECONDS:
         remedy = task_advice(name, health)
@@ -46,6 +46,13 @@ def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: flo
         remedy = f'"swarmlet service ps {name}" shows its runs. This is listed until one of them succeeds.'
         return problem("has skipped a run", job["skipped"], job["skippedAt"], remedy)
     return None
+
+
+def _failing_since(failed: pb.Task, slots: Collection[SlotTasks]) -> float:
+    """Returns when the failures up to `failed` began, in the slots that its run has and in earlier runs."""
+    histories = group_slots(task for slot in slots for task in slot.tasks)
+    of_run = (slot for slot in histories if slot.newest.job_iteration.index >= failed.job_iteration.index)
+    return min(since_of(first_failure(slot.tasks) or failed) for slot in of_run)
 
 
 def _last_outcome(job: Row, health: Health, slots: Collection[SlotTasks]) -> tuple[pb.Task | None, float]:

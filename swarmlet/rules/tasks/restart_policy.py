@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 
 from swarmlet.api import pb
@@ -12,6 +13,17 @@ GROWING_DELAY_NS_MIN = 10**9
 """The base of the exponential backoff if the policy's delay is shorter than this."""
 CRASHES_MAX = 1_000
 """The most crashes that a task's status lists."""
+SCHEDULED_DELAY_NS_MAX = 3600 * 10**9
+"""The maximum delay of a scheduled job whose policy has no delays."""
+
+
+def policy_of(task: pb.Task) -> pb.RestartPolicy:
+    """Returns the task's restart policy. A scheduled job backs off, unless the user has set a delay."""
+    policy = task.spec.restart_policy
+    if task.is_scheduled and not (policy.HasField("delay_ns") or policy.max_delay_ns):
+        policy = deepcopy(policy)
+        policy.max_delay_ns = SCHEDULED_DELAY_NS_MAX
+    return policy
 
 
 def delay_before(restarts: int, policy: pb.RestartPolicy) -> timedelta:

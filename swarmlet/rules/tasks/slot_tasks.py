@@ -303,6 +303,18 @@ def has_failed(task: pb.Task) -> bool:
     return task.status.state in _OWN_ENDS and not is_done(task)
 
 
+def last_success(slot: Iterable[pb.Task]) -> pb.Task | None:
+    """Returns the last task that has completed in a job's slot, in any run."""
+    return max(filter(has_completed, slot), key=slot_order, default=None)
+
+
+def first_failure(slot: Sequence[pb.Task]) -> pb.Task | None:
+    """Returns the first task that has failed in a job's slot since its last success, in any run."""
+    success = last_success(slot)
+    later = slot if success is None else successors_of(success, slot)
+    return min(filter(has_failed, later), key=slot_order, default=None)
+
+
 def has_closed_ports(task: pb.Task) -> bool:
     """Whether the task's node reports expected ports that the task has not opened."""
     return bool(task.status.closed_ports.ports)
@@ -356,6 +368,8 @@ def may_follow(ended: pb.Task, slot: Sequence[pb.Task]) -> bool:
         return ended.status.ended_after_probe
     if not ended_by_itself(ended):
         return True
+    if ended.exceeded_timeout_ns:
+        return False
     if not restarts_on_exit(policy, has_succeeded=ended.status.state == pb.TASK_STATE_COMPLETE):
         return False
     attempts = chain(earlier_attempts(ended, slot), crash_times(ended))

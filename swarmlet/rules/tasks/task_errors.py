@@ -8,6 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.rules.nodes.rejections import cause_of
+from swarmlet.rules.tasks.restart_policy import policy_of
 from swarmlet.util.plurals import counted, first_few
 from swarmlet.util.quantities import format_duration
 
@@ -58,7 +59,7 @@ def state_of(task: pb.Task) -> str:
 def describe_outcome(failed: pb.Task, *, is_given_up: bool) -> str:
     """Says how a task ended and whether it is restarted, such as "failed, tried again every 5s"."""
     word = "ended" if failed.status.state == pb.TASK_STATE_COMPLETE else "failed"
-    policy = failed.spec.restart_policy
+    policy = policy_of(failed)
     if failed.status.ended_after_probe:
         return f"{word}, tried again without the port check's connection"
     if is_given_up or policy.condition == pb.RESTART_CONDITION_NONE:

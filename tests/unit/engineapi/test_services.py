@@ -391,3 +391,23 @@ def test_a_port_keeps_each_of_its_addresses_through_an_update_by_dockers_client(
     preserve_fields(requested, current, (1, 44))
 
     assert requested == current
+
+
+@pytest.mark.parametrize(
+    ("schedule", "forced", "state"),
+    [
+        (pb.Schedule(cron="0 3 * * *"), 0, "completed"),
+        (pb.Schedule(cron="0 3 * * *"), 1, None),
+        (None, 0, None),
+    ],
+    ids=["scheduled", "scheduled and forced", "not scheduled"],
+)
+async def test_dockers_client_waits_for_a_job_only_if_its_update_begins_a_run(
+    schedule, forced, state
+) -> None:
+    async with an_api(a_job("web", schedule=schedule)) as api:
+        template = {**SPEC["TaskTemplate"], "ForceUpdate": forced}
+
+        await change(api, {**SPEC, "Mode": {"ReplicatedJob": {}}, "TaskTemplate": template})
+
+        assert (await api.get("/services/web")).get("UpdateStatus", {}).get("State") == state

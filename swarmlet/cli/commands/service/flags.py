@@ -147,6 +147,7 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
         "missed",
         'Whether to make up for runs that came due without a leader ("skip", "run") (default "skip")',
     ),
+    ("--cron-timeout", "duration", f"Time limit of each task of a run {_ANY_UNIT} (default none)"),
     ("--cron-timezone", "string", 'Time zone of --cron, such as "Europe/Berlin" (default "UTC")'),
     ("--endpoint-mode", "endpoint-mode", 'Endpoint mode (vip or dnsrr) (default "vip")'),
     ("--entrypoint", "command", "Overwrite the default ENTRYPOINT of the image"),

@@ -13,7 +13,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS, UPDATE_MONITOR_NS
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.jobs import job_of
+from swarmlet.api.jobs import job_of, schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.client.errors import CliError
@@ -82,6 +82,7 @@ _SCHEDULE = {
     "cron_timezone": "time_zone",
     "cron_concurrency": "concurrency",
     "cron_missed": "missed",
+    "cron_timeout": "timeout_ns",
 }
 
 
@@ -105,7 +106,7 @@ def build_spec(flags: Flags, image: str, args: Sequence[str]) -> pb.ServiceSpec:
     task.resources.limits.SetInParent()
     task.resources.reservations.SetInParent()
     task.resources.reservations.generic_resources.extend(flags["generic_resource"])
-    set_restart(task, flags)
+    set_restart(spec, flags)
     task.placement.SetInParent()
     task.placement.constraints.extend(flags["constraint"])
     task.placement.preferences.extend(flags["placement_pref"])
@@ -202,7 +203,9 @@ def set_schedule(mode: pb.ServiceMode, flags: Flags) -> None:
         raise CliError("cron can only be used with replicated-job or global-job mode")
     job = job_of(mode)
     if flags["cron"] is None and not job.HasField("schedule"):
-        raise CliError("cron-concurrency, cron-missed and cron-timezone can only be used with cron")
+        raise CliError(
+            "cron-concurrency, cron-missed, cron-timeout and cron-timezone can only be used with cron"
+        )
     job.schedule.SetInParent()
     set_given(job.schedule, flags, _SCHEDULE)
 
@@ -264,15 +267,17 @@ def set_resources(resources: pb.ResourceRequirements, flags: Flags) -> None:
         resources.ClearField("swap_bytes")
 
 
-def set_restart(task: pb.TaskSpec, flags: Flags) -> None:
+def set_restart(spec: pb.ServiceSpec, flags: Flags) -> None:
     """Applies the --restart-* flags, on top of the default policy if the task has none."""
     if not _is_any_given(flags, _RESTART):
         return
-    policy = task.restart_policy
-    if not task.HasField("restart_policy"):
+    policy = spec.task_template.restart_policy
+    if not spec.task_template.HasField("restart_policy"):
         policy.condition = pb.RESTART_CONDITION_ANY
-        policy.delay_ns = RESTART_DELAY_NS
         policy.max_attempts = 0
+        # A stored delay would count as the user's choice, and keep a scheduled job from backing off.
+        if not flags["cron"] and schedule_of(spec.mode) is None:
+            policy.delay_ns = RESTART_DELAY_NS
     set_given(policy, flags, _RESTART)
 
 

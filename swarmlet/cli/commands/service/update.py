@@ -66,7 +66,7 @@ def apply_update(spec: pb.ServiceSpec, flags: Flags, assigned_ports: Sequence[pb
     _update_container(container, flags)
     set_resources(task.resources, flags)
     _update_generic_resources(task, flags)
-    set_restart(task, flags)
+    set_restart(spec, flags)
     if flags["single_writer"] is not None:
         clear_default_writer(spec)
     _update_placement(task, flags)

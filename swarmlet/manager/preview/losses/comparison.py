@@ -456,6 +456,8 @@ class _Comparison:
             else f"service {self.name}"
         )
         verb = "waits" if self.outcome.is_idle else "stops, and waits"
+        if f"{self.name}.{number}" in self.trial.held:
+            verb = "cannot move, and would have to wait"
         text = f"{who} {verb} for {self._host(data)}, which has its data"
         if not self._fits(data.node_id):
             text += " but would not meet its constraints"

@@ -45,6 +45,14 @@ KINDS = {
     "`--restart-condition none`": [f"{SEVERAL} --restart-condition none"],
 }
 """The flags of services of each kind."""
+PREVIEWS = {
+    "overlaps": "moves to w1",
+    "stops first": "stops, and then starts on w1",
+    "stops, and waits for its node": "stops, and stays pending: waits for w0",
+    "stops for good": "stops for good",
+    "stays": "keeps running",
+}
+"""What the dry run of a drain says for each outcome."""
 
 
 def table():
@@ -113,8 +121,50 @@ async def test_an_update_and_a_rollback_replace_tasks_as_the_manual_says(operato
 @story(on_workers, *cases("drain or shutdown"))
 async def test_a_drain_replaces_tasks_as_the_manual_says(operator):
     await create_on_w0(operator)
+    expected = operator.case["expected"]
 
-    assert await outcome_of(operator, "node update --availability drain w0") == operator.case["expected"]
+    preview = await operator.run("node update --dry-run --availability drain w0")
+
+    assert preview.stdout.startswith(f"app.1 {PREVIEWS[expected]}")
+    assert await outcome_of(operator, "node update --availability drain w0") == expected
+
+
+@story(
+    on_workers,
+    {"flags": f"{FIRST} --max-unavailable 0", "expected": "overlaps"},
+    {"flags": f"{VOLUME} --pin-volumes --max-unavailable 0", "expected": "stays"},
+)
+async def test_a_drain_and_its_dry_run_agree_on_what_a_budget_holds(operator):
+    await create_on_w0(operator)
+    expected = operator.case["expected"]
+    before = running_ids(operator)
+
+    preview = await operator.run("node update --dry-run --availability drain w0")
+    await asyncio.sleep(40)
+
+    assert running_ids(operator) == before
+    assert preview.stdout.startswith(f"app.1 {PREVIEWS[expected]}")
+    assert ("app keeps running" in preview.stderr) == (expected == "stays")
+    assert "app stops" not in preview.stderr
+    assert (await operator.run("node update --availability drain w0")).stderr == preview.stderr
+    await asyncio.sleep(40)
+    assert (running_ids(operator) == before) == (expected == "stays")
+
+
+@story(on_workers, {"flags": "--mode global"})
+async def test_a_dry_run_names_global_tasks_jobs_and_what_a_label_displaces(operator):
+    await create_on_w0(operator)
+    await operator.run("node update --label-add disk=ssd w0")
+    await operator.run(f"{CREATE} --name job --mode replicated-job --constraint node.labels.disk==ssd long:1")
+    await asyncio.sleep(5)
+
+    async def subjects(flags):
+        result = await operator.run(f"node update --dry-run {flags} w0")
+        return [line.partition(":")[0] for line in result.stdout.splitlines()]
+
+    assert await subjects("--availability drain") == ["app stops on this node", "job.1 is a job's task"]
+    assert await subjects("--label-rm disk") == ["job.1 is a job's task"]
+    assert await subjects("--availability pause") == ["no task has to leave the node"]
 
 
 @story(on_workers, *cases("rebalance"))

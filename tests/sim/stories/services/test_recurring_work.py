@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime
 
+from tests.sim.harness.operators.lockstep import wall_clock
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
 from tests.sim.stories.services.updates import (
     CREATE,
     UPDATE,
     containers,
+    engine_of,
     run_all,
     start_as,
 )
@@ -96,3 +99,43 @@ async def test_a_node_that_missed_a_release_of_a_finished_global_service_gets_it
     await run_all(operator, "node update --availability active w2")
 
     assert await operator.world.until(lambda: bool(containers(operator, "ok:2")), 30)
+
+
+def cron_soon():
+    """Returns a daily schedule that is next due within two minutes."""
+    due = datetime.fromtimestamp(wall_clock() + 120, UTC)
+    return f"--mode replicated-job --cron '{due.minute} {due.hour} * * *'"
+
+
+@story(on_workers)
+async def test_a_nightly_job_that_always_fails_backs_off_and_keeps_its_first_log(operator):
+    start_as(operator, Behaviour(run_seconds=2, log_lines=("the last good run",)))
+    await run_all(operator, f"{CREATE} {cron_soon()} --restart-condition on-failure long:1")
+    await run_all(operator, f"{UPDATE} --force web")
+    await asyncio.sleep(10)
+    start_as(operator, Behaviour(run_seconds=2, exit_code=3, log_lines=("the first failure",)))
+    assert await operator.world.until(lambda: bool(containers(operator)), 130)
+    start_as(operator, Behaviour(run_seconds=2, exit_code=3, log_lines=("a retry",)))
+
+    await asyncio.sleep(700)
+
+    # The good run and the task that waits have numbers too.
+    assert max(task.sequence for task in operator._view.tasks) - 2 == 8
+    kept = (engine_of(operator, task).task(task.id) for task in operator._view.tasks)
+    logs = {line for container in kept if container for line in container.behaviour.log_lines}
+    assert logs == {"the last good run", "the first failure", "a retry"}
+
+
+@story(on_workers)
+async def test_a_run_that_hangs_fails_at_its_timeout_and_the_next_one_begins_on_time(operator):
+    await run_all(operator, f"{CREATE} --mode replicated-job --cron '*/2 * * * *' --cron-timeout 30s long:1")
+    start_as(operator, Behaviour())
+    assert await operator.world.until(lambda: bool(containers(operator)), 130)
+
+    assert not await operator.world.until(lambda: not containers(operator), 28)
+    assert await operator.world.until(lambda: not containers(operator), 10)
+
+    assert not await operator.world.until(lambda: bool(containers(operator)), 70)
+    status = (await operator.run("status")).stdout
+    assert "Job web fails" in status and "cron timeout of 30s" in status
+    assert await operator.world.until(lambda: bool(containers(operator)), 30)

@@ -22,7 +22,10 @@ OTHER_FLAGS = {"--help", "--name", "--env-file", "--credential-spec"}
 OWN_VOLUME = "source=shop_data,target=/data,volume-label=com.docker.stack.namespace=shop"
 BACKUP = f"--mount {OWN_VOLUME} --backup-cron '0 3 * * *'"
 BIND = "--mount type=bind,source=/srv,target=/srv,ro,bind-propagation=rprivate,bind-create-src"
-CRON = "--cron '0 3 * * *' --cron-concurrency replace --cron-missed run --cron-timezone Europe/Berlin"
+CRON = (
+    "--cron '0 3 * * *' --cron-concurrency replace --cron-missed run --cron-timeout 1h "
+    "--cron-timezone Europe/Berlin"
+)
 SETTINGS = [
     "--autoscale min=1,max=3,cpu=70,interval=5s,window=1m --reserve-cpu 1 --reserve-memory 8m",
     f"{BACKUP} --backup-command dump --backup-restore-command load --backup-timeout 1m",

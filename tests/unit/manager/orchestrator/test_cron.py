@@ -125,6 +125,59 @@ def test_a_run_is_skipped_while_the_previous_run_continues() -> None:
         assert runs(cluster) == ["03:05", "03:20"]
 
 
+def failing(image: str, **policy: int) -> pb.TaskSpec:
+    return pb.TaskSpec(container_spec={"image": image}, restart_policy=policy)
+
+
+@pytest.mark.parametrize("image", ["short", "missing"])
+@pytest.mark.parametrize("concurrency", pb.ScheduleConcurrency.values())
+def test_a_run_that_waits_for_its_retry_yields_to_the_next(image: str, concurrency: int) -> None:
+    job = a_job(schedule=every_five(concurrency=concurrency), task_template=failing(image))
+    with Cluster(a_node(), job) as cluster:
+        cluster.run(60 * 12)
+
+        status = cluster.service("job").job_status
+        assert (jobs.runs_of(status), status.skipped) == ([3], "")
+        assert len(cluster.wanted("job")) == 1
+
+
+def test_a_run_does_not_yield_while_one_of_its_tasks_runs() -> None:
+    job = a_job("job", 2, schedule=EVERY_FIVE, task_template=failing("ok", delay_ns=3600 * 10**9))
+    with Cluster(a_node(), job) as cluster:
+        cluster.run(60)
+        cluster.report(cluster.running("job")[0], pb.TASK_STATE_FAILED)
+
+        cluster.run(60 * 5)
+
+        assert runs(cluster) == ["03:05"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "attempts"),
+    [({}, 10), ({"delay_ns": 59 * 10**9}, 60), ({"max_delay_ns": 80 * 10**9}, 48)],
+    ids=["default", "own delay", "own maximum"],
+)
+def test_retries_back_off_unless_the_user_has_set_a_delay(policy: dict[str, int], attempts: int) -> None:
+    job = a_job(schedule=pb.Schedule(cron="5 3 * * *"), task_template=failing("short", **policy))
+    with Cluster(a_node(), job) as cluster:
+        cluster.run(3600)
+
+        assert cluster.wanted("job")[0].sequence - 1 == pytest.approx(attempts, abs=1)
+
+
+def test_a_nightly_job_that_always_fails_runs_at_most_40_times_a_day() -> None:
+    with Cluster(
+        a_node(), a_job(schedule=pb.Schedule(cron="5 3 * * *"), task_template=failing("short"))
+    ) as cluster:
+        cluster.run(24 * 3600)
+        assert 24 < cluster.wanted("job")[0].sequence <= 40
+
+        cluster.run(18 * 3600)
+
+        assert cluster.tasks("job")[0].sequence == 1
+        assert jobs.runs_of(cluster.service("job").job_status) == [2]
+
+
 def test_an_update_keeps_running_tasks_and_retries_failed_ones_with_the_new_spec() -> None:
     with Cluster(a_node(), a_job("job", 2, schedule=EVERY_FIVE)) as cluster:
         cluster.run(60)
@@ -299,7 +352,8 @@ def planned(now, due, schedule=EVERY_FIVE, *, is_running=False, earlier=0, meanw
         job.job_status.next_run.FromDatetime(at(due))
     view, plan = Tables(), ReconcilePlan()
     view.services.put(job)
-    plan_schedule(PlanContext(view, job, at(now)), schedule, is_running=is_running, plan=plan)
+    active = {*range(earlier), 200} if is_running else set()
+    plan_schedule(PlanContext(view, job, at(now)), schedule, active, plan)
     if meanwhile is not None:
         view.services.put(meanwhile)
     tx = Transaction(view, str)

@@ -441,4 +441,8 @@ def test_tasks_that_were_stopped_do_not_push_counted_attempts_out_of_the_history
 def test_only_an_ended_task_that_is_no_longer_needed_counts_as_history(newest, is_history):
     job = merged(a_job(id="web"), job_status={"job_iteration": {"index": 1}})
 
-    assert history_left(job, [keeping(1)], [FAILED], newest) == ([] if is_history else [1])
+    assert history_left(job, [keeping(1)], [SHUTDOWN], newest) == ([] if is_history else [1])
+
+
+def test_a_job_keeps_its_first_failure_beyond_the_history_limit():
+    assert history_left(a_job(id="web"), [keeping(2)], [FAILED] * 6) == [1, 5, 6]

@@ -147,3 +147,14 @@ def test_a_task_that_waits_for_the_move_of_its_volume_is_late_only_after_the_mov
     assert problems_of(service, task, claim, at=NOW + timedelta(minutes=1)) == [
         ("db does not run", LATE_REASON)
     ]
+
+
+def test_a_failing_job_has_been_a_problem_since_its_first_failure_after_a_success(job):
+    states = (FAILED, COMPLETE, FAILED, FAILED, FAILED)
+    tasks = [run_of(job, state, NOW - (5 - day) * DAY, "exit 3") for day, state in enumerate(states)]
+    view_model = ViewModel({**NO_STANDING, "leader": "a"})
+
+    view_model.apply(pb.WatchEvent(object=wrap(value)) for value in (job, *tasks))
+    view_model.changes(NOW.timestamp())
+
+    assert [problem.since for problem in view_model.problems] == [(NOW - 3 * DAY).timestamp()]
