@@ -76,6 +76,12 @@ nav:
           - how-to/clients.md
   - Reference:
       - reference/services.md
+      - reference/images.md
+      - reference/tasks.md
+      - reference/placement.md
+      - reference/replacement.md
+      - reference/jobs.md
+      - reference/results.md
       - reference/updates.md
       - reference/readiness.md
       - reference/compose.md

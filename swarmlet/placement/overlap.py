@@ -3,7 +3,7 @@
 Updates, rollbacks, drains, rebalancing, failover and previews all call `why_no_overlap`. If it returns a
 reason, the old task stops first. Once the successor has a node, `exclude_each_other` finds the conflicts that
 depend on that node. `guarded_share` says when not even the loss of a node lets a successor start.
-The manual prints the result as a table, in docs/reference/services.md.
+The manual prints the result as a table, in docs/reference/replacement.md.
 """
 
 from __future__ import annotations

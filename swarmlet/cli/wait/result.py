@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class ServiceResult:
     is_changed: bool = False
     outcome: str = "pending"
-    """docs/reference/services.md lists the outcomes."""
+    """docs/reference/results.md lists the outcomes."""
     reason: str = ""
 
 

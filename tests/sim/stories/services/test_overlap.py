@@ -10,7 +10,7 @@ from tests.sim.harness.operators.member_operator import SHARE, on_workers
 from tests.sim.harness.story import story
 from tests.simulated import Behaviour
 
-MANUAL = Path(__file__).parents[4] / "docs" / "reference" / "services.md"
+MANUAL = Path(__file__).parents[4] / "docs" / "reference" / "replacement.md"
 CREATE = "service create -d --no-resolve-image"
 
 FIRST = "--update-order start-first --rollback-order start-first"
