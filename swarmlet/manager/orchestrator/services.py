@@ -184,7 +184,8 @@ def plan_slots(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconcile
             actions.append(allowed := _PARALLELISM if is_takeover and takeovers < 0 else action)
             waits[-1] += [allowed] if isinstance(allowed, Wait) else []
         yield
-    actions += yield from rollout_actions(context, slots, waits)
+    has_slot_acted = any(isinstance(action, Act) for action in actions)
+    actions += yield from rollout_actions(context, slots, waits, has_slot_acted)
     carry_out(actions, plan)
     budget_wait = next(
         (action.budget for action in actions if isinstance(action, Wait) and action.budget), None
@@ -197,7 +198,7 @@ def plan_slots(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconcile
 
 
 def rollout_actions(
-    context: PlanContext, slots: Sequence[SlotTasks], waits: Sequence[Sequence[Wait]]
+    context: PlanContext, slots: Sequence[SlotTasks], waits: Sequence[Sequence[Wait]], has_slot_acted: bool
 ) -> Generator[None, None, list[Action]]:
     """Returns the next steps of the service's update, given each slot's waits. Yields where it may pause."""
     if context.is_paused or context.service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
@@ -209,7 +210,7 @@ def rollout_actions(
         slot_updates.append(classify_slot(context, slot, slot_waits))
         yield
     actions = (canary_actions if context.is_held_back else update_actions)(context, slot_updates)
-    return [*actions, *wait_actions(context, actions)]
+    return [*actions, *wait_actions(context, actions, has_slot_acted)]
 
 
 def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:

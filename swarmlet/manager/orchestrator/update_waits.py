@@ -28,7 +28,6 @@ STALL_REPORTED_AFTER = timedelta(minutes=2)
 STORED_AFTER = timedelta(seconds=1)
 """A shorter wait is not stored: each step of each task would cost a write."""
 REASONS_MAX = 3
-_NO_STEP = Wait("No task is on its way.", is_stall=True)
 
 
 def waits_of(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
@@ -53,14 +52,15 @@ def waits_of(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
     return [*slot.waits, Wait()]
 
 
-def wait_actions(context: PlanContext, actions: Sequence[Action]) -> list[Action]:
+def wait_actions(context: PlanContext, actions: Sequence[Action], has_slot_acted: bool) -> list[Action]:
     """Returns the actions that store what the update's `actions` wait for, or pause it after a stall."""
     status = context.service.update_status
     if status.state == pb.UPDATE_STATE_HELD and not context.service.gate.rotated_secrets:
         return []
     if any(isinstance(action, Act) for action in actions):
         return [send(context, updates.Waiting())] if status.HasField("wait") or status.stalled_ns else []
-    waits = [action for action in actions if isinstance(action, Wait) and action.reason] or [_NO_STEP]
+    waits = [action for action in actions if isinstance(action, Wait) and action.reason]
+    waits = waits or [Wait("No task is on its way.", _changed_at(context, has_slot_acted), is_stall=True)]
     is_stall = all(wait.is_stall for wait in waits)
     waits = [wait for wait in waits if wait.is_stall == is_stall]
     brief = [wait.since and wait_for("", wait.since, STORED_AFTER, context.now) for wait in waits]
@@ -84,6 +84,12 @@ def wait_actions(context: PlanContext, actions: Sequence[Action]) -> list[Action
     if (stored.reasons, stored.is_stall) != (status.wait.reasons, status.wait.is_stall):
         return [send(context, updates.Waiting(stored if lasting else None, stalled_for)), *timers]
     return [*timers, Wait(until=context.now + STALL_MAX - stalled_for)] if status.wait.is_stall else timers
+
+
+def _changed_at(context: PlanContext, has_slot_acted: bool) -> datetime | None:
+    """Returns when a task of the service last changed, this plan included; None if it has no task."""
+    tasks = context.view.tasks.find("service", context.service.id)
+    return context.now if has_slot_acted else max((time_of(task.updated_at) for task in tasks), default=None)
 
 
 def _stored_wait(context: PlanContext, waits: Sequence[Wait], is_stall: bool) -> pb.UpdateWait:

@@ -40,10 +40,10 @@ async def test_a_secret_that_the_old_image_cannot_use_costs_one_batch_behind_a_c
     assert (state(operator), len(untouched_tasks)) == (pb.UPDATE_STATE_PAUSED, 2)
 
 
-@story(on_workers)
+@story(on_workers, {"flags": ""}, {"flags": "--update-order start-first -p 8080:80"})
 async def test_an_ordinary_update_stores_no_stall(operator):
     behave(operator, lambda task: Behaviour(stop_seconds=3.0))
-    await run(operator, f"{CREATE} --replicas 3 v:1")
+    await run(operator, f"{CREATE} --replicas 3 {operator.case['flags']} v:1")
     is_stalled = set()
 
     def record(*_):

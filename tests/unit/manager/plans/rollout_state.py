@@ -91,7 +91,9 @@ class RolloutState(State):
         """Plans the update's own steps: neither those of its slots, nor the record of its wait."""
 
         def plan():
-            actions = yield from services.rollout_actions(self.context, self.slots, [()] * len(self.slots))
+            actions = yield from services.rollout_actions(
+                self.context, self.slots, [()] * len(self.slots), False
+            )
             carry_out(actions, self.plan)
 
         with mock.patch.object(services, "wait_actions", lambda *_: []):
