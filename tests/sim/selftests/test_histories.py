@@ -124,7 +124,7 @@ def test_replicas_are_spread_after_the_rollback_of_a_canary_release_that_also_sc
     ],
     ids=["rollback", "automatic rollback", "good release", "held canary"],
 )
-def test_a_drain_with_a_budget_of_0_continues_once_the_release_that_held_it_up_is_gone(settings, node, acts):
+def test_a_drain_with_a_budget_of_0_ends_although_a_bad_release_has_held_it_up(settings, node, acts):
     choices = map(choose, ["no_outage", *settings])
     create = ("create", {"tool": "service", "replicas": 3})
     drain_meanwhile = ("deactivate_node", {"node": node, "availability": "drain", "delay": 1})
@@ -132,8 +132,7 @@ def test_a_drain_with_a_budget_of_0_continues_once_the_release_that_held_it_up_i
     outcome = play(history_of(*choices, create, drain_meanwhile, *acts, ("wait", {})))
 
     assert outcome.violations == []
-    after_last_command = "\n".join(outcome.history).rpartition("$ swarmlet")[2]
-    assert f"{node} stops web." in after_last_command
+    assert f"{node} stops web." in "\n".join(outcome.history).partition("--availability drain")[2]
 
 
 def test_the_same_files_begin_a_new_deployment_after_a_rollback_of_two_steps():

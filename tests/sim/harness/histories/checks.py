@@ -270,14 +270,14 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
 
 
 def _replaces_lone_canaries(record: Record, key: str, old: Service) -> bool:
-    """Whether the act is a release during a hold in which only the canaries can serve.
+    """Whether the act is a release or a rollback during a hold in which only the canaries can serve.
 
-    A release replaces the canaries first, and leaves the other replicas as they are, even broken ones.
+    Both replace the canaries first, and leave the other replicas as they are, even broken ones.
     """
-    if old.state != "held" or is_good(record.good[key].image) or record.is_rollback:
+    if old.state != "held" or is_good(record.good[key].image):
         return False
     aims = record.aims.get(key, ())
-    return any(
+    return record.is_rollback or any(
         record.kind == "restart"
         or (aim.release, aim.constraints) != (old.settings.release, old.settings.constraints)
         for aim in aims
@@ -565,8 +565,10 @@ def command_ends_within_its_timeout(record: Record) -> Verdicts:
 
 @check
 def command_ends_when_nothing_can_still_happen(record: Record) -> Verdicts:
-    """It may wait for a node, for a budget, and for the delay between two batches."""
+    """It may wait for a node, for a budget, for the delay between two batches, and for its own daemon."""
     now = record.at_exit
+    if record.exempts(Exempt.DISTURBED, record.status and now.lost - record.before.lost):
+        return
     services = [now.services[key] for key in record.aims if key in now.services]
     if services and not any(_may_wait(record, now, service) for service in services):
         has_delay = any(service.settings.has("delay", "rollback_delay") for service in services)

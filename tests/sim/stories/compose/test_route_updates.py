@@ -26,7 +26,8 @@ async def after_failed_release(operator):
     flags = " ".join(f"--route {route}" for route in first)
     await run(operator, f"service create --no-resolve-image --name web --replicas 2 {flags} ok:1")
     for old, new in zip([first, *between], [*between, last], strict=True):
-        removed = {route.partition(":")[0] for route in old} - {route.partition(":")[0] for route in new}
+        # A route that is only added again would keep its access rules.
+        removed = [route.partition(":")[0] for route in old]
         flags = [*(f"--route-add {route}" for route in new), *(f"--route-rm {name}" for name in removed)]
         image = "--image badstart:2" if new is last else ""
         result = await operator.run(f"service update --no-resolve-image {image} {' '.join(flags)} web")
