@@ -18,7 +18,7 @@ from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired, is_occupying, is_terminal
 from swarmlet.manager.orchestrator.tasks import next_sequence
 from swarmlet.manager.reconcile import PLANNING_SECONDS_MAX, Controller, Key
-from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
+from swarmlet.manager.scheduler.scheduler import Scheduler
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.fit import model_task
@@ -134,7 +134,7 @@ class Trial:
         tasks = self.view.tasks
         for _ in range(PASSES_MAX):
             waiting_before = tasks.count("state", pb.TASK_STATE_PENDING)
-            yield from self.reconcile(self._scheduler, [KEY])
+            yield from self.reconcile(self._scheduler, self._scheduler.all_keys(self.view))
             waiting = {task.id for task in tasks.find("state", pb.TASK_STATE_PENDING)}
             if len(waiting) == waiting_before:
                 return

@@ -23,7 +23,8 @@ def how_to_stop(service: str) -> str:
 
 def how_to_declare(volume: str) -> str:
     """Says how a stack's volume gets this name and no other settings, whatever its earlier files say."""
-    return f'write "!override {{name: {volume}}}" for the volume in the last Compose file'
+    where = "in the last Compose file, and in an included one that declares it"
+    return f"write \"!override {{name: '{volume}'}}\" for the volume {where}"
 
 
 def how_to_copy(view: Tables, old: str, old_node_id: str, new: str, new_node_id: str) -> str:

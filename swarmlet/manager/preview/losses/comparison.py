@@ -4,7 +4,7 @@ A slot keeps its data if the next task mounts the same volume or path, on the sa
 with other data that exists. Users do that on purpose: they copy the data into a volume with a new name, or
 return to the old volume after a start on an empty one. It is a loss if a user has filled the slot's
 present volume more recently than the other one, because the change then goes back to outdated data. It is
-also a loss if nobody has imported, claimed or used the other volume, whose data may be unrelated.
+also a loss if nobody has imported, claimed or written the other volume, whose data may be unrelated.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from swarmlet.rules.data.volumes import (
 )
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
-from swarmlet.store.volumes import ignores_claims, way_off_node
+from swarmlet.store.volumes import ignores_claims, mounts_writable, way_off_node
 
 
 def compare(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]:
@@ -365,10 +365,12 @@ class _Comparison:
         return new_at is not None and new_at >= present_at
 
     def _is_unknown(self, data: Data, name: str, node_id: str) -> bool:
-        """Whether pinned data would give way to a volume that nobody has imported, claimed or used here."""
+        """Whether pinned data would give way to a volume that nobody has imported, claimed or written here."""
         # A claim, which is the way out, would draw replicas that have a volume each to one node.
         is_pinned = data.key is not None and data.key.replica == SHARED
-        is_used = any(map(has_run, self.view.tasks.find("local_volume", name)))
+        is_pinned |= is_global(self.spec.mode) and sum(bool(slot.data) for slot in self.outcome.slots) == 1
+        users = self.view.tasks.find("local_volume", name)
+        is_used = any(has_run(task) and mounts_writable(task, name) for task in users)
         is_chosen = filled_at(self.view, name, node_id) or any(self.view.volume_claims.find("name", name))
         return is_pinned and not (is_used or is_chosen)
 

@@ -13,6 +13,10 @@ from tests.sim.harness.world.volumes import Copy
 EXTERNAL = {"name": "prod-data", "external": True}
 NFS = {"driver_opts": {"type": "nfs", "o": "addr=192.0.2.1", "device": ":/data"}}
 BOUND = {"driver_opts": {"type": "none", "o": "bind", "device": "/srv/data"}}
+FILES = {
+    "a global service on one node": {"settings": {"mode": "global"}, "constraint": "node.hostname==w0"},
+    "a name with a template": {"top": {"volumes": {"data": {"name": "data-{{.Task.Slot}}"}}}},
+}
 OLD_ROWS = b"rows of last year\n"
 
 
@@ -27,7 +31,7 @@ async def up(user, declared, override="", node=None):
 
 @asynccontextmanager
 async def with_data(name, directory, case):
-    async with database(name, directory, mount="data") as user:
+    async with database(name, directory, mount="data", **FILES.get(case, {})) as user:
         user.case = case
         yield user
 
@@ -66,6 +70,34 @@ async def test_the_advised_claim_lets_the_service_go_on_with_the_other_data(user
     assert (user.last.status, user.home()) == (0, user.case)
     assert user.ledger.rows.startswith(OLD_ROWS)
     assert user.engine("w0").volumes["shop_data"].data.startswith(rows)
+
+
+@story(with_data, {"case": "a global service on one node"}, {"case": "a reader of the other data"})
+async def test_other_data_is_refused_until_it_is_claimed(user):
+    user.ledger.write()
+    user.engine("w0").volumes["prod-data"] = Copy(OLD_ROWS)
+    user.engine("w0").changed()
+    await user.run("volume ls -q")
+    if "reader" in user.case:
+        flags = "--no-resolve-image --constraint=node.hostname==w0 --mount=src=prod-data,dst=/old,ro"
+        await user.run(f"service create {flags} --name=viewer viewer")
+
+    await user.follow(await user.refusal(up(user, EXTERNAL)))
+    await up(user, EXTERNAL)
+
+    assert user.last.status == 0
+    assert user.ledger.rows.startswith(OLD_ROWS)
+
+
+@story(with_data, {"case": "a name with a template"})
+async def test_the_advised_declaration_is_valid_yaml(user):
+    user.ledger.write()
+    declared = {"name": "new-{{.Task.Slot}}"}
+
+    said = await user.refusal(up(user, declared))
+    await up(user, declared, override=re.search(r'"(!override .*?)"', said)[1])
+
+    assert user.last.status == 0, user.last.stderr
 
 
 @story(database, {"mount": "data"}, {"mount": "./data"})

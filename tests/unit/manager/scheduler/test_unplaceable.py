@@ -1,11 +1,14 @@
 """Tasks that fit nowhere cost nothing, until room may have come free."""
 
+import asyncio
+from copy import deepcopy
 from unittest import mock
 
 import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.scheduler import scheduler
+from swarmlet.manager.scheduler.trial import try_placement
 from tests.builders import GIB, a_node, a_service
 from tests.unit.manager.harness import Cluster
 
@@ -57,3 +60,18 @@ def test_they_go_to_a_new_node(cluster):
     cluster.run(10)
 
     assert states_of(cluster, "second") == [pb.TASK_STATE_RUNNING]
+
+
+def test_a_preview_sees_that_a_lower_reservation_makes_room():
+    with Cluster(a_host("a"), a_large("first")) as cluster:
+        cluster.run(10)
+        waiting = a_large("second")
+        # The scheduler tries it before the other service has made room.
+        waiting.id = "0" * 25
+        cluster.add(waiting)
+        cluster.run(10)
+        lower = deepcopy(cluster.service("first").spec)
+        lower.task_template.resources.reservations.memory_bytes = GIB // 2
+        request = pb.PreviewServicesRequest(specs=[lower, cluster.service("second").spec])
+
+        assert asyncio.run(try_placement(cluster.view, request, cluster.now)) == {"first": [], "second": []}
