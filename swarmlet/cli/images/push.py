@@ -111,7 +111,10 @@ def spec_of(image: str, variants: Sequence[Variant]) -> pb.PushedImageSpec:
     """Returns the spec of a pushed image, named after the local one without its registry and tag."""
     repository = pushed_repository(image)
     if len(repository) > _REPOSITORY_LENGTH_MAX:
-        raise CliError(f"the name of image {image} is longer than {_REPOSITORY_LENGTH_MAX} characters")
+        raise CliError(
+            f"the name of image {image} is longer than {_REPOSITORY_LENGTH_MAX} characters: "
+            "give it a shorter one"
+        )
     messages = [variant.to_message() for variant in variants]
     return pb.PushedImageSpec(
         name=pushed_name(repository, messages), variants=messages, local_names=[with_tag(image)]

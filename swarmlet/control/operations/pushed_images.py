@@ -195,7 +195,9 @@ class ImageTransfers:
 
         node_ids = [node.id for node in candidates_for(self._store.view, name, request.platform)]
         if not node_ids:
-            raise FailedPrecondition(f"no node that is up has an engine for {request.platform}")
+            raise FailedPrecondition(
+                f'no node that is up has an engine for {request.platform}: see "swarmlet node ls"'
+            )
         del node_ids[2 * RECEIVERS_MAX :]
         inspections = zip(node_ids, await asyncio.gather(*map(inspect, node_ids)), strict=True)
         if usable := {node_id: facts for node_id, facts in inspections if facts is not None}:
@@ -295,7 +297,7 @@ class ImageTransfers:
                     is_done = response.image.is_done
                     yield response.image
             if not is_done:
-                raise Unavailable("it did not finish")
+                raise Unavailable("the transfer of the image did not finish")
         except SwarmletError as error:
             kind = TransientError if isinstance(error, Unavailable) else FailedPrecondition
             raise kind(f"node {self._store.view.hostname(node_id)}: {error}") from error
@@ -328,7 +330,10 @@ class ImageTransfers:
 def _validate(view: Tables, request: pb.PushImageRequest) -> None:
     spec = request.spec
     if spec.ByteSize() > SPEC_BYTES_MAX or len(request.layers.diff_ids) > LAYERS_MAX:
-        raise InvalidArgument("the image has too many platforms or layers")
+        raise InvalidArgument(
+            "the image has too many platforms or layers: "
+            f"build it with at most {LAYERS_MAX} layers, and only for the platforms of the nodes"
+        )
     if not is_pushed(spec.name) or spec.name != pushed_name(repository_of(spec.name), spec.variants):
         raise InvalidArgument(f"invalid name {spec.name!r}: want {PREFIX}REPOSITORY:HASH of the digests")
     if request.platform not in (variant.platform for variant in spec.variants):

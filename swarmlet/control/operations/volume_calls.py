@@ -96,7 +96,10 @@ def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_clai
     candidates = claimed if claimed and uses_claim else copies
     if not candidates:
         if cut := sorted(view.hostname(node.id) for node in view.nodes if is_cut(node.description.volumes)):
-            raise NotFound(f"volume {name} may be among the unreported ones of {', '.join(cut)}: give --node")
+            raise NotFound(
+                f"volume {name} may be on a node that has too many volumes to report them all "
+                f"({', '.join(cut)}): give --node"
+            )
         raise NotFound(f'no node has a local volume {name}: see "swarmlet volume ls"')
     if len(candidates) > 1:
         hostnames = ", ".join(copy.hostname for copy in candidates)

@@ -208,7 +208,9 @@ def _updated(
 def _to_rebalance(current: pb.Service, now: datetime) -> pb.Service:
     """Returns a copy of the service with a rebalance requested. Refuses all but replicated services."""
     if current.spec.mode.WhichOneof("mode") != "replicated":
-        raise FailedPrecondition("only replicated services can be rebalanced")
+        raise FailedPrecondition(
+            f"only replicated services can be rebalanced, and service {current.spec.name} has another mode"
+        )
     changed = deepcopy(current)
     changed.rebalance_asked.FromDatetime(now)
     changed.ClearField("rebalance_result")

@@ -32,7 +32,7 @@ async def execute(
     """
     first = await anext(requests, None)
     if first is None or not first.reference:
-        raise InvalidArgument("the first request names a task or a service")
+        raise InvalidArgument("the first request of an exec must name a task or a service")
     check_privileges(view, ["privileged"] if first.spec.privileged else [])
     task = running_task(view, first.reference)
     request = pb.AgentCall(exec=pb.ExecCall(task_id=task.id, spec=first.spec))

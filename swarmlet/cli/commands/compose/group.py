@@ -313,7 +313,7 @@ def logs(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None
     client = options.connect_even_if_stale()
     services = project.services(client, name, args)
     if not services:
-        raise CliError(f"nothing found in project: {name}")
+        raise CliError(f'nothing found in project: {name}; "swarmlet compose ls" lists what is deployed')
     if len(args) == 1:
         request.reference = services[0].id
     else:

@@ -204,7 +204,8 @@ def set_schedule(mode: pb.ServiceMode, flags: Flags) -> None:
     job = job_of(mode)
     if flags["cron"] is None and not job.HasField("schedule"):
         raise CliError(
-            "cron-concurrency, cron-missed, cron-timeout and cron-timezone can only be used with cron"
+            "cron-concurrency, cron-missed, cron-timeout and cron-timezone can only be used with cron: "
+            "give the schedule with --cron"
         )
     job.schedule.SetInParent()
     set_given(job.schedule, flags, _SCHEDULE)

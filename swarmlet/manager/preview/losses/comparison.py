@@ -365,7 +365,7 @@ class _Comparison:
         return new_at is not None and new_at >= present_at
 
     def _is_unknown(self, data: Data, name: str, node_id: str) -> bool:
-        """Whether pinned data would give way to a volume that nobody has imported, claimed or written here."""
+        """Whether pinned data would give way to a volume that nobody has imported, claimed or written."""
         # A claim, which is the way out, would draw replicas that have a volume each to one node.
         is_pinned = data.key is not None and data.key.replica == SHARED
         is_pinned |= is_global(self.spec.mode) and sum(bool(slot.data) for slot in self.outcome.slots) == 1

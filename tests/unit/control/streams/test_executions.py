@@ -77,7 +77,7 @@ async def test_an_exec_goes_to_a_starting_successor_and_not_to_a_lost_node(refer
         ("web.9", FailedPrecondition, "no task of web.9 is running"),
         ("failed", FailedPrecondition, "task web.4 is not running"),
         ("ghost", NotFound, "no such task or service: ghost"),
-        ("", InvalidArgument, "the first request names a task or a service"),
+        ("", InvalidArgument, "must name a task or a service"),
     ],
 )
 async def test_an_exec_without_a_running_task_is_refused(

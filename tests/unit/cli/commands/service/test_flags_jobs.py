@@ -82,7 +82,8 @@ def test_a_schedule_can_be_set_changed_and_removed(daemon: FakeDaemon) -> None:
         (("--cron", "0 3 * * *"), "cron can only be used with replicated-job or global-job mode"),
         (
             ("--mode", "replicated-job", "--cron-missed", "run"),
-            "cron-concurrency, cron-missed, cron-timeout and cron-timezone can only be used with cron",
+            "cron-concurrency, cron-missed, cron-timeout and cron-timezone can only be used with cron: "
+            "give the schedule with --cron",
         ),
         (("--max-concurrent", "2"), "max-concurrent can only be used with replicated-job mode"),
         (
