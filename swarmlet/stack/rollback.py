@@ -19,7 +19,8 @@ from swarmlet.control.changes.revision_changes import (
 from swarmlet.control.resources.revisions import number_before, with_present_safeguards
 from swarmlet.rules.data.data_directories import is_known_database
 from swarmlet.rules.data.writers import rollout_configs, second_writer_refusal, stop_first_flags
-from swarmlet.rules.services.updates import has_succeeded, last_good_spec
+from swarmlet.rules.services.updates import is_verified, last_good_spec
+from swarmlet.rules.tasks.slot_tasks import has_failed, slot_of
 from swarmlet.stack.history import (
     Histories,
     PastDeployment,
@@ -31,7 +32,7 @@ from swarmlet.stack.history import (
     repeats,
     truncated_histories,
 )
-from swarmlet.stack.migrations import is_migration, plan_migration
+from swarmlet.stack.migrations import is_migration, plan_migration, tasks_of
 from swarmlet.stack.plan import DeploymentPlan, is_paused, published
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
@@ -142,7 +143,7 @@ async def plan_rollback(
         service, entries = histories[name].service, histories[name].entries
         target = next((entry.revision for entry in entries if entry.revision.number == number), None)
         if not number:
-            notes.append(f'service {name} was added, and stays: "swarmlet service rm {name}" removes it')
+            notes.append(added_note(name))
             added.append(service.spec)
         if name in migrations:
             stopped, note = plan_migration(service, tasks)
@@ -152,7 +153,7 @@ async def plan_rollback(
                 is_stopping = True
         elif not number:
             continue
-        elif failed is not None and _is_updated_database(histories[name], number):
+        elif failed is not None and _is_updated_database(histories[name], number, tasks):
             notes.append(
                 f"database {name} keeps its new version, since the earlier one may not open its files now. "
                 f'If it can, "swarmlet service rollback --to {number} {name}" goes back'
@@ -194,7 +195,7 @@ async def plan_rollback(
     if problems:
         raise FailedPrecondition("\n".join([*problems, "Nothing was changed"]))
     when = f"the deployment of {undone[0][1].created_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
-    if not specs:
+    if not specs and failed is None:
         raise FailedPrecondition("\n".join([*notes, f"{when} changed no service that can be rolled back"]))
     further = _further_back_hint(histories, deployments, steps)
     head = (
@@ -209,14 +210,19 @@ async def plan_rollback(
     return replace(plan, warnings=[head, *notes]), state
 
 
-def has_release(plan: DeploymentPlan) -> bool:
-    """Whether the plan adds a service, or brings or resumes a change that a rollback undoes.
+def added_note(name: str) -> str:
+    return f'service {name} was added, and stays: "swarmlet service rm {name}" removes it'
 
-    Scaling and restarts count as a part of the deployment before them, which they must not undo.
+
+def has_release(plan: DeploymentPlan) -> bool:
+    """Whether the plan brings or resumes a change that a rollback undoes.
+
+    Scaling, restarts and services that are created again count as a part of the deployment before them,
+    which they must not undo.
     """
     for change in (*plan.services, *plan.other_users):
         if change.current is None:
-            return True
+            continue
         requested, is_unfinished = change.requested, change.current.update_status.state in UNFINISHED
         requested.task_template.container_spec.ClearField("pull_auth")
         before = last_good_spec(change.current) if is_unfinished else change.current.spec
@@ -237,10 +243,17 @@ async def dismiss_failures(cluster: Cluster, plan: DeploymentPlan) -> None:
                 )
 
 
-def _is_updated_database(history: ServiceHistory, number: int) -> bool:
-    """Whether the service is a database that has taken over with a later revision than `number`."""
+def _is_updated_database(history: ServiceHistory, number: int, tasks: Sequence[pb.Task]) -> bool:
+    """Whether the service is a database that has taken over with a later revision than `number`.
+
+    A server that is still starting counts too, since it may be converting the files.
+    """
+    service = history.service
     is_in_effect = any(revision.number > number for revision in history.deployments)
-    return is_known_database(history.service.spec) and is_in_effect and has_succeeded(history.service)
+    new_tasks = tasks_of(service, service.spec, tasks)
+    started_slots = {slot_of(task) for task in new_tasks if task.status.state >= pb.TASK_STATE_STARTING}
+    working_slots = started_slots - set(map(slot_of, filter(has_failed, new_tasks)))
+    return is_known_database(service.spec) and is_in_effect and (is_verified(service) or bool(working_slots))
 
 
 def _taken_ports(added: Iterable[pb.ServiceSpec], specs: Iterable[pb.ServiceSpec]) -> Iterator[str]:

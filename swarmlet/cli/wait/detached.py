@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any
@@ -15,12 +17,15 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.requests import stack_filter
 from swarmlet.control.resources.revisions import is_of_project
 from swarmlet.convergence.goal import Goal
-from swarmlet.rules.commands.records import describe_work, stack_subject, unfinished
+from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.commands.records import describe_work, is_alive, stack_subject, unfinished
+
+_POLL_SECONDS = 0.25
 
 
 def wait_for_stack(client: Client, name: str, flags: Mapping[str, Any], result: CommandResult) -> None:
     """Waits for all services of the stack. Raises CliError, also if a command has not reached them all."""
-    work = client.read(client.control.GetWork, pb.GetWorkRequest(name=stack_subject(name))).work
+    work = _ended_command(client, name, flags["wait_timeout"])
     services = client.find(pb.Service, stack_filter(name))
     if not services:
         raise CliError(f"nothing found in stack: {name}")
@@ -29,6 +34,16 @@ def wait_for_stack(client: Client, name: str, flags: Mapping[str, Any], result: 
         for record in unfinished(work)[-1:]
     ]
     wait_for_detached(client, services, flags, result, others)
+
+
+def _ended_command(client: Client, stack: str, timeout: WaitTimeout | None) -> pb.Work:
+    """Returns the stack's command record, once no command is running or the timeout has passed."""
+    deadline = time.monotonic() + (math.inf if timeout is None else timeout.seconds)
+    while True:
+        response = client.read(client.control.GetWork, pb.GetWorkRequest(name=stack_subject(stack)))
+        if not is_alive(response.work, response.time.seconds) or time.monotonic() >= deadline:
+            return response.work
+        time.sleep(_POLL_SECONDS)
 
 
 def wait_for_detached(

@@ -36,11 +36,12 @@ from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.overwritten import overwritten_settings
 from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.preview import preview_plan
-from swarmlet.stack.rollback import dismiss_failures, has_release, plan_rollback
+from swarmlet.stack.rollback import added_note, dismiss_failures, has_release, plan_rollback
 from swarmlet.stack.state import Cluster, State, read_state
 from swarmlet.util.plurals import counted
 
 RESOLUTIONS = ("always", "changed", "never")
+_NOT_AT_FAULT = "No service that this deployment changed has failed"
 
 
 def plan_stack(client: Client, stack: Stack, flags: Mapping[str, Any]) -> tuple[DeploymentPlan, State]:
@@ -229,23 +230,30 @@ class _Run:
             )
         result.record(self._client, self._waiting)
 
-    def _has_changed_service_failed(self) -> bool:
-        """Whether a change was refused, or a service has failed whose update this deployment awaits."""
-        current = [change.current for change in self._plan.services if change.current is not None]
-        updating = {service.id for service in current if service.update_status.state in UNFINISHED}
+    def _has_changed_service_failed(self, undo: DeploymentPlan | None = None) -> bool:
+        """Whether a change was refused, or a service has failed whose update this deployment awaits.
+
+        An update that was under way before counts only if `undo`, the deployment's rollback, covers it.
+        """
+        covered = {change.spec.name for change in (undo or self._plan).services}
+        resumed = {
+            change.current.id: change.spec.name in covered
+            for change in self._plan.services
+            if change.current is not None and change.current.update_status.state in UNFINISHED
+        }
         return self._is_refused or any(
-            self._waiting.services[key].is_changed or key in updating for key in self.failed_ids
+            resumed.get(key, self._waiting.services[key].is_changed) for key in self.failed_ids
         )
 
     def offer_rollback(self) -> Iterator[str]:
         """Yields the command that undoes the failed deployment, if that can help."""
-        is_at_fault = self._has_changed_service_failed() or not self.failed_ids
-        if self._plan.is_deployment and self._deployment.has_revised and is_at_fault:
+        if self._plan.is_deployment and self._deployment.has_revised:
             with suppress(CliError, SwarmletError):
                 undo, _ = result_of(
                     plan_rollback(cluster_of(self._client), self._plan.stack.name, 1, force=True)
                 )
-                if any(change.revision for change in undo.services):
+                is_at_fault = self._has_changed_service_failed(undo) or not self.failed_ids
+                if is_at_fault and any(change.revision for change in undo.services):
                     yield f"To undo this deployment in all services: `swarmlet {self._rollback}`"
 
     def undo(self) -> list[str]:
@@ -256,9 +264,13 @@ class _Run:
             # A later command has the stack now. That also fences each of the changes below.
             work.update()
             if not self._has_changed_service_failed():
-                result.not_undone = ["No service that this deployment changed has failed"]
+                result.not_undone = [_NOT_AT_FAULT]
             elif not has_release(self._plan):
-                result.not_undone = ["This deployment has only scaled or restarted services"]
+                added = [change.spec.name for change in self._plan.services if change.current is None]
+                result.not_undone = [
+                    "This deployment has only added, scaled or restarted services",
+                    *(added_note(name) for name in added if result.services[name].is_changed),
+                ]
             else:
                 self._roll_back(work)
             if result.is_undone or not (self._is_refused or self._deployment.refused):
@@ -272,6 +284,9 @@ class _Run:
         plan, state = result_of(
             plan_rollback(cluster_of(client), self._plan.stack.name, 1, force=False, failed=failed)
         )
+        if not self._has_changed_service_failed(plan):
+            result.not_undone = [_NOT_AT_FAULT]
+            return
         _, *notes = plan.warnings
         click.echo(f"Undoing the deployment of {plan.stack.name}")
         result.not_undone = [*notes, *_kept_scales(self._plan, state)]

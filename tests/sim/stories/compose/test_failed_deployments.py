@@ -15,6 +15,7 @@ from tests.sim.stories.compose.releases import behave, images, run, stored
 from tests.simulated import Behaviour
 
 UNDO = "--rollback-on-failure"
+CRASH = Behaviour(start_seconds=1.0, run_seconds=1.0, exit_code=1)
 ACTIONS = ({"action": "pause"}, {"action": "rollback"})
 TOOLS = ({"tool": "stack"}, {"tool": "compose"})
 
@@ -36,7 +37,7 @@ def release(operator, version, *, bad="", action="pause", replicas=2, db="redis:
 
     def choose(task):
         if (task.service_name, task.spec.container_spec.image) == (f"shop_{bad}", image):
-            return Behaviour(start_seconds=1.0, run_seconds=1.0, exit_code=1)
+            return CRASH
         return None
 
     behave(operator, choose)
@@ -109,6 +110,83 @@ async def test_a_database_whose_own_update_fails_is_rolled_back(operator):
     assert output.endswith("The deployment of shop has failed in shop_db, and was undone\n")
 
 
+@story(on_workers)
+async def test_a_database_that_is_still_starting_is_not_rolled_back(operator):
+    await run(operator, release(operator, 1))
+    line = release(operator, 2, db="redis:2")
+    behaviours = {"redis:2": Behaviour(start_seconds=45.0), "ok:2": CRASH}
+    behave(operator, lambda task: behaviours.get(task.spec.container_spec.image))
+
+    output = await run(operator, f"{line} {UNDO} --wait-timeout 30s", 1)
+
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:2"]
+    assert "database shop_db keeps its new version" in output
+
+
+@story(on_workers)
+async def test_a_database_whose_update_continues_through_crashes_is_rolled_back(operator):
+    deploy = {"update_config": {"failure_action": "continue"}}
+    await run(operator, release(operator, 1, cache={"image": "redis:1", "deploy": deploy}))
+    line = release(operator, 1, cache={"image": "redis:2", "deploy": deploy})
+    behave(operator, lambda task: CRASH if task.spec.container_spec.image == "redis:2" else None)
+
+    await run(operator, f"{line} {UNDO} --wait-timeout 30s", 1)
+
+    assert images(operator, "shop_cache") == ["redis:1"]
+
+
+@story(on_workers)
+async def test_a_service_that_is_created_again_does_not_undo_its_release(operator):
+    await run(operator, release(operator, 1))
+    await run(operator, release(operator, 2))
+    await run(operator, "service rm shop_worker")
+
+    output = await run(operator, f"{release(operator, 2, bad='worker')} {UNDO} --wait-timeout 20s", 1)
+
+    assert specified(operator) == ["ok:2", "ok:2", "ok:2", "redis:1"]
+    await run(operator, output.split('"')[-2].removeprefix("swarmlet "))
+    await run(operator, "status")
+
+
+@story(on_workers)
+async def test_status_is_well_if_all_changes_of_a_failed_deployment_have_to_stay(operator):
+    await run(operator, release(operator, 1))
+    line = release(operator, 1, bad="api", db="redis:2", api={"image": "ok:1"})
+
+    await run(operator, f"{line} {UNDO} --wait-timeout 20s", 1)
+
+    await run(operator, "service rm shop_api")
+    await run(operator, "status")
+
+
+@story(on_workers, {"flag": ""}, {"flag": UNDO})
+async def test_an_update_that_an_earlier_release_left_paused_undoes_no_later_one(operator):
+    await run(operator, release(operator, 1))
+    await run(operator, release(operator, 2, bad="web"), 1)
+    line = release(operator, 2, bad="web", worker={"image": "ok:3"})
+
+    output = await run(operator, f"{line} {operator.case['flag']}", 1)
+
+    assert specified(operator) == ["ok:2", "ok:3", "ok:2", "redis:1"]
+    assert "stack rollback" not in output
+
+
+@story(on_workers)
+async def test_a_wait_beside_a_running_deployment_has_its_verdict(operator):
+    await run(operator, release(operator, 1))
+    leader = operator.world.leader()
+    request = pb.BeginWorkRequest(spec=pb.WorkSpec(name="stack shop", kind="stack deploy"))
+    request.seen_id = operator._view.work.by_name("stack shop").id
+    begun = await run_in(leader.listener.process, lambda: leader.control.begin_work(request))
+    waiting = asyncio.ensure_future(operator.run("stack wait shop"))
+    await asyncio.sleep(20)
+
+    finish = pb.UpdateWorkRequest(id=begun.id, state=pb.WORK_STATE_FINISHED)
+    await run_in(leader.listener.process, lambda: leader.control.update_work(finish))
+
+    assert (await waiting).status == 0
+
+
 @story(on_workers, *ACTIONS)
 async def test_a_retry_also_undoes_what_the_first_attempt_has_changed(operator):
     await run(operator, release(operator, 1, **operator.case))
@@ -140,7 +218,7 @@ async def test_a_failed_restart_does_not_undo_the_release_before_it(operator):
         output = await run(operator, f"{release(operator, 2, bad='web')} {flags} {UNDO}", 1)
 
         assert specified(operator) == ["ok:2", "ok:2", "ok:2", "redis:1"]
-        assert "only scaled or restarted" in output
+        assert "only added, scaled or restarted" in output
 
 
 @story(on_workers, {"has_record": True}, {"has_record": False})
