@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
-from cronsim import CronSim, CronSimError
-
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 
@@ -40,6 +38,9 @@ def is_empty_job(job: pb.ReplicatedJobMode) -> bool:
 
 def validate_schedule(schedule: pb.Schedule) -> None:
     """Raises InvalidArgument for an invalid schedule, or one that never comes due."""
+    # Workers import this module too, and never read a schedule.
+    from cronsim import CronSim, CronSimError
+
     if len(schedule.cron) > CRON_LENGTH_MAX:
         raise InvalidArgument(f"invalid cron expression: Must be {CRON_LENGTH_MAX} characters or fewer")
     if schedule.timeout_ns < 0:
@@ -63,6 +64,8 @@ def validate_schedule(schedule: pb.Schedule) -> None:
 
 def next_run(schedule: pb.Schedule, after: datetime) -> datetime:
     """Returns when a valid schedule first comes due after `after`."""
+    from cronsim import CronSim
+
     zone = _zone(schedule)
     local = after.astimezone(zone)
     times: Iterator[datetime]
