@@ -53,6 +53,11 @@ LEFT_OUT = {
         "pre_start.timeout_ns",
         "task_template.restart_policy.window_ns",
     ),
+    "it acts between the runs of a scheduled job, which stories play": tuple(
+        f"mode.{mode}.schedule.{field}"
+        for mode in ("replicated_job", "global_job")
+        for field in ("concurrency", "missed", "timeout_ns")
+    ),
     "it turns off what the checks promise": (
         "no_port_check",
         "rollback_config.failure_action",

@@ -108,15 +108,25 @@ async def test_a_one_shot_service_that_exits_with_0_is_updated_even_if_it_has_a_
 
 
 @story(on_workers)
-async def test_the_advice_works_when_a_rollback_turns_a_server_into_a_one_shot(operator):
+async def test_a_rollback_may_turn_a_server_into_a_one_shot(operator):
     swarm = Swarm(operator)
     await swarm.run(f"{CREATE} -p 80:80 --restart-condition none once:1", f"{UPDATE} --image ok:2 web")
-    output = await swarm.run("service rollback web", status=1)
+
+    await swarm.run("service rollback web")
+
+    assert swarm.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
+@story(on_workers)
+async def test_the_advice_works_when_an_update_turns_a_server_into_a_one_shot(operator):
+    swarm = Swarm(operator)
+    await swarm.run(f"{CREATE} -p 80:80 --restart-condition none ok:1")
+    output = await swarm.run(f"{UPDATE} --image once:2 web", status=1)
 
     flag = output.partition("If it is meant to end, use ")[2].split()[0]
     await swarm.run(f"{UPDATE} {flag} continue web")
 
-    assert swarm.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+    assert swarm.state == pb.UPDATE_STATE_COMPLETED
 
 
 @story(on_workers, {"tool": "compose"}, {"tool": "stack"})
