@@ -43,6 +43,7 @@ if [ ! -e $PGDATA/PG_VERSION ]; then
   pg_ctl -w -o "-h ''" start
   psql -d postgres -c "CREATE DATABASE $POSTGRES_DB"
   for file in /docker-entrypoint-initdb.d/*.sql; do psql -v ON_ERROR_STOP=1 -d $POSTGRES_DB -f $file; done
+  for file in /docker-entrypoint-initdb.d/*.sh; do . $file; done
   pg_ctl -w stop
 fi
 exec "$@"
@@ -63,6 +64,7 @@ if [ ! -e $DATA/mysql ]; then
     cat /dev/null /docker-entrypoint-initdb.d/*.sql
     echo "ALTER USER root@localhost IDENTIFIED BY '${root:-$RANDOM$RANDOM}';"
   } | CLIENT -uroot
+  for file in /docker-entrypoint-initdb.d/*.sh; do . $file; done
   kill $!; wait
 fi
 exec "$@"
