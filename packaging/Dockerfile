@@ -7,7 +7,7 @@
 #   docker exec swarmlet swarmlet swarm init --availability drain --advertise-addr ADDRESS
 #
 # No engine's socket and no privileges: the daemon keeps the state, answers and decides.
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY swarmlet-*.whl /tmp/
 RUN pip install --no-cache-dir /tmp/swarmlet-*.whl && rm /tmp/swarmlet-*.whl
 VOLUME /var/lib/swarmlet

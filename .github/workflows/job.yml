@@ -30,7 +30,7 @@ jobs:
           # The version counts the commits, and a test upgrades from the last release.
           fetch-depth: 0
           persist-credentials: false
-      # For Traefik, restic and Docker's newest client, which Debian 12 lacks.
+      # For Python, Node.js, Traefik, restic and Docker's newest client, which Debian 12 lacks.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

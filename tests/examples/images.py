@@ -1,4 +1,4 @@
-"""Stand-ins for the official images that the examples name: Debian's builds of the same programs.
+"""Stand-ins for the official images that the examples name: other builds of the same programs.
 
 Their paths, variables and users are those of the official images; their versions and entry scripts are not.
 What has to be downloaded is kept below /var/cache/swarmlet/examples: remove that to have it made anew.
@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -77,29 +78,20 @@ def redis(directory):
 
 
 def python(directory, requirements):
-    """Its pip finds the wheels of the requirements in the image, since lab hosts reach no index."""
-    program = Path("/usr/bin/python3").resolve()
-    pip = next(Path("/usr/share/python-wheels").glob("pip-*.whl"), None)
-    if pip is None:
-        raise EngineMissing("not installed: python3-venv")
+    """Has the tests' own Python. Its pip finds the wheels in the image, since lab hosts reach no index."""
+    if sys.version_info < (3, 12):
+        raise EngineMissing("Django needs Python 3.12 or newer")
+    program, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib")).resolve()
+    (pip,) = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or library / "ensurepip/_bundled").glob(
+        "pip-*.whl"
+    )
 
     def download(folder):
-        version = f"--python-version={program.name.removeprefix('python')}"
-        _run(
-            sys.executable,
-            "-m",
-            "pip",
-            "download",
-            version,
-            "--only-binary=:all:",
-            "-r",
-            requirements,
-            "-d",
-            folder,
-        )
+        _run(sys.executable, "-m", "pip", "download", "--only-binary=:all:", "-r", requirements, "-d", folder)
 
-    library = Path("/usr/lib", program.name)
-    unneeded = re.compile(r"EXTERNALLY-MANAGED|config-.*|test|sitecustomize.py|lib2to3|pydoc_data")
+    unneeded = re.compile(
+        r"EXTERNALLY-MANAGED|config-.*|test|sitecustomize.py|site-packages|idlelib|pydoc_data"
+    )
     paths = [program, pip, *(each for each in library.iterdir() if not unneeded.fullmatch(each.name))]
     paths.append("/usr/share/zoneinfo/UTC")
     # Wheels for any Linux are linked with these, which the C library has absorbed.
@@ -164,7 +156,8 @@ def _write_root(file, files, texts):
     programs = [source for source in sources if source.is_file() and os.access(source, os.X_OK)]
     programs += [module for source in sources for module in source.glob("*.so")]
     linked = subprocess.run(["ldd", *programs], capture_output=True, text=True).stdout
-    files = files | {library: library for library in re.findall(r"(/\S+) \(0x", linked)}
+    libraries = re.findall(r"(/\S+) \(0x", linked)
+    files = files | {os.path.normpath(library): library for library in libraries}
     texts = texts | {"/etc/passwd": "root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/nonexistent:/bin/false\n"}
     with (
         tarfile.open(fileobj=io.BytesIO(root_file_system())) as base,

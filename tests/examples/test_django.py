@@ -29,7 +29,7 @@ class Django(story.Example):
         requirements = self.folder / "app/requirements.txt"
         steps = [
             lambda: self.load(
-                "python:3.13-slim", images.python(self.directory, requirements), [story.BUILDER]
+                "python:3.15-slim", images.python(self.directory, requirements), [story.BUILDER]
             ),
             self.load_router,
             lambda: self.load("postgres:17", images.postgres(self.directory)),
