@@ -48,9 +48,11 @@ class Worker:
         self._jobs.put((call, lambda _, error: then(error)))
 
     async def stop(self) -> None:
-        """Waits for the queued calls, and ends the thread. No call may be queued afterwards."""
+        """Waits for the queued calls and their callbacks, and ends the thread. Queue no call afterwards."""
         self._jobs.put(None)
         await asyncio.to_thread(self._thread.join)
+        # The last callbacks are scheduled by now, but a join that is over at once has not yielded to them.
+        await asyncio.sleep(0)
 
     def _run_jobs(self) -> None:
         while (job := self._jobs.get()) is not None:

@@ -195,7 +195,7 @@ def test_nothing_is_delegated_if_the_daemon_is_missing_or_older(daemon: FakeDaem
 
 
 IMPORTED = """
-import os, sys
+import io, os, sys
 at_start = set(sys.modules)
 def end(status):
     sys.stdout.write(" ".join(sorted(set(sys.modules) - at_start)))

@@ -66,6 +66,18 @@ async def test_only_clients_with_a_certificate_are_served(
             await asyncio.to_thread(services_at, url, place, known)
 
 
+async def test_private_certificates_without_key_identifiers_are_served(tmp_path: Path) -> None:
+    private = certificates(tmp_path, "private", is_strict=False)
+    listener = TlsListener(private, EngineAPI([], FakeNode(make_fixture())).connect)
+    await listener.start("127.0.0.1", 0)
+
+    _, writer = await connected(f"tcp://127.0.0.1:{listener.port}", private, private)
+
+    assert writer.get_extra_info("peercert")
+    writer.close()
+    await listener.stop()
+
+
 async def connected(url: str, client: Path, authority: Path) -> tls_listener.Streams:
     """Opens a connection with the certificate in `client`, and gets a first response over it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -11,11 +11,11 @@ import docker.errors
 from tests.unit.registry.memory_registry import authority
 
 
-def certificates(directory: Path, name: str) -> Path:
+def certificates(directory: Path, name: str, *, is_strict: bool = True) -> Path:
     """Creates a directory with ca.pem, cert.pem and key.pem, as Docker expects them, and returns it."""
     place = directory / name
     place.mkdir(parents=True)
-    authority(place / "ca.pem")(place)
+    authority(place / "ca.pem", is_strict=is_strict)(place)
     for file in ("cert.pem", "key.pem"):
         shutil.copy(place / "ca-server.pem", place / file)
     return place

@@ -54,11 +54,11 @@ def answering(
             thread.join()
 
 
-def authority(path: Path) -> Callable[[Path], ssl.SSLContext]:
+def authority(path: Path, *, is_strict: bool = False) -> Callable[[Path], ssl.SSLContext]:
     """Creates a CA, and writes its certificate to `path`.
 
     Returns a function that issues a certificate for 127.0.0.1 into a directory, and returns the server's TLS
-    context.
+    context. Unless `is_strict`, they lack extensions that RFC 5280 demands, as many private certificates do.
     """
     now = datetime.now(UTC)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -74,6 +74,14 @@ def authority(path: Path) -> Callable[[Path], ssl.SSLContext]:
             .not_valid_after(now + timedelta(hours=1))
             .add_extension(extension, critical=True)
         )
+        if is_strict:
+            may_sign = isinstance(extension, x509.BasicConstraints)
+            for required in (
+                x509.SubjectKeyIdentifier.from_public_key(public_key),
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()),
+                x509.KeyUsage(True, False, False, False, False, may_sign, False, False, False),
+            ):
+                builder = builder.add_extension(required, critical=False)
         return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
     def issue(directory: Path) -> ssl.SSLContext:
