@@ -68,7 +68,7 @@ BROKEN: Final = object()
 class _Resolver(yaml.resolver.BaseResolver):
     """Leaves the meaning of plain scalars to `_scalar`."""
 
-    def resolve(self, kind: type[yaml.Node], value: str | None, implicit: Any) -> str:
+    def resolve(self, kind: type[yaml.Node], value: object, implicit: Any) -> str:
         return _PLAIN if kind is yaml.ScalarNode and implicit[0] else "tag:yaml.org,2002:str"
 
 
@@ -78,7 +78,7 @@ class _Loader(_Resolver, yaml.SafeLoader):
     It also lets an anchor be defined again, as YAML does.
     """
 
-    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         if not self.check_event(yaml.AliasEvent):
             self.anchors.pop(self.peek_event().anchor, None)  # type: ignore[no-untyped-call]
         return super().compose_node(parent, index)

@@ -624,7 +624,7 @@ def _fingerprint(parent: int | None, name: str, path: str) -> str:
         with _regular_file(parent, name, UNPACKED_BYTES_MAX) as file:
             if file is None:
                 return "other"
-            return fingerprint(path, hashlib.file_digest(file, "sha256").hexdigest())  # type: ignore[arg-type]
+            return fingerprint(path, hashlib.file_digest(file, "sha256").hexdigest())  # type: ignore[call-overload]
     except FileNotFoundError:
         return ""
 

@@ -7,7 +7,7 @@ from swarmlet.api.v1 import control_pb2 as swarmlet_dot_api_dot_v1_dot_control__
 from swarmlet.api.v1 import operations_pb2 as swarmlet_dot_api_dot_v1_dot_operations__pb2
 from swarmlet.api.v1 import work_pb2 as swarmlet_dot_api_dot_v1_dot_work__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

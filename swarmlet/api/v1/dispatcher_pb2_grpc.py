@@ -7,7 +7,7 @@ from swarmlet.api.v1 import ca_pb2 as swarmlet_dot_api_dot_v1_dot_ca__pb2
 from swarmlet.api.v1 import dispatcher_pb2 as swarmlet_dot_api_dot_v1_dot_dispatcher__pb2
 from swarmlet.api.v1 import operations_pb2 as swarmlet_dot_api_dot_v1_dot_operations__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

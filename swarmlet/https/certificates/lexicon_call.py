@@ -24,7 +24,7 @@ import dns.rcode
 import dns.resolver
 
 # Its public client finds zones only through the host's resolver, or by downloading the list of suffixes.
-from lexicon._private.discovery import find_providers, load_provider_module
+from lexicon._private.discovery import find_missing_extras, find_providers, load_provider_module
 from lexicon.config import ConfigResolver
 
 from swarmlet.transport.addresses import split_address
@@ -109,7 +109,7 @@ def _servers(zone: str, resolver: dns.resolver.Resolver) -> list[tuple[str, int]
 
 def _provider(name: str, zone: str, user_options: dict[str, str]) -> Any:
     """Builds the lexicon provider for the zone with the given options. Raises LookupError or ValueError."""
-    if not find_providers().get(name):
+    if name not in find_providers() or find_missing_extras(name):
         raise LookupError("it needs packages that Swarmlet does not install: choose another --acme-dns")
     provider_class, parser = load_provider_module(name).Provider, ArgumentParser(add_help=False)
     provider_class.configure_parser(parser)

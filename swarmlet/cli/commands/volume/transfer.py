@@ -148,9 +148,8 @@ def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeR
     from swarmlet.client.losses import Warnings
 
     warnings = Warnings()
-    response: pb.MoveVolumeResponse
     while True:
-        *_, response = client.stream(client.control.MoveVolume, lambda: request)
+        response: pb.MoveVolumeResponse = [*client.stream(client.control.MoveVolume, lambda: request)][-1]
         if not response.is_proposal:
             break
         warnings.give(response.warnings, asks=True)
