@@ -13,7 +13,8 @@ import random
 import sys
 import weakref
 from asyncio import events
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from tests.sim.harness.world.clock import LeanLoop
@@ -113,15 +114,26 @@ class ProcessLoop(LeanLoop):
     def dispose(self) -> None:
         """Cancels the remaining tasks and closes the loop, once the simulation is over."""
         self.frozen = False
-        for _ in range(CLEANUP_ROUNDS_MAX):
-            tasks = [task for task in self._made if not task.done()]
-            if not tasks:
-                break
-            for task in tasks:
-                task.cancel()
-            self.step()
+        with _outside_of_tasks(self._world):
+            for _ in range(CLEANUP_ROUNDS_MAX):
+                tasks = [task for task in self._made if not task.done()]
+                if not tasks:
+                    break
+                for task in tasks:
+                    task.cancel()
+                self.step()
         self.frozen = True
         self.close()
+
+
+@contextmanager
+def _outside_of_tasks(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Suspends the loop's current task for the block: a thread has only one, whatever its loops."""
+    with ExitStack() as stack:
+        if (task := asyncio.current_task(loop)) is not None:
+            asyncio._leave_task(loop, task)
+            stack.callback(asyncio._enter_task, loop, task)
+        yield
 
 
 class Process:
