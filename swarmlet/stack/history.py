@@ -127,12 +127,19 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
 
 def truncated_histories(stack: str, histories: Histories, since: PastDeployment) -> list[str]:
     """Returns the stack's services whose histories may have dropped a part of this or a later deployment."""
-    began_ns = since[0][1].created_at.ToNanoseconds()
+    first = since[0][1]
+    began_ns = first.created_at.ToNanoseconds()
+    revisions = (revision for history in histories.values() for revision in history.revisions)
+    times_ns = (r.created_at.ToNanoseconds() for r in revisions if r.deployment.stack == stack)
+    previous_ns = max((time_ns for time_ns in times_ns if time_ns < began_ns), default=0)
     truncated = set()
     for name, history in histories.items():
         if history.service.spec.labels.get(STACK_LABEL) != stack:
             continue
-        if last_deployed_before(history.revisions[0]).ToNanoseconds() > began_ns:
+        oldest = history.revisions[0]
+        # A dropped revision of this very deployment may be older than all that are left of it.
+        limit_ns = previous_ns if oldest.last_deployment_id == first.deployment.id else began_ns
+        if last_deployed_before(oldest).ToNanoseconds() > limit_ns:
             truncated.add(name)
         if history.service.lost_deployment_at.ToNanoseconds() > began_ns:
             truncated.add("a removed service")

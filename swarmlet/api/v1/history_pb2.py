@@ -27,7 +27,7 @@ from swarmlet.api.v1 import operations_pb2 as swarmlet_dot_api_dot_v1_dot_operat
 from swarmlet.api.v1 import specs_pb2 as swarmlet_dot_api_dot_v1_dot_specs__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmlet/api/v1/history.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a swarmlet/api/v1/operations.proto\x1a\x1bswarmlet/api/v1/specs.proto\"F\n\x0b\x41uditRecord\x12!\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x12.swarmlet.v1.Event\x12\x14\n\x0cis_by_client\x18\x02 \x01(\x08\"\xab\x04\n\x0fServiceRevision\x12\x12\n\nservice_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x06\x61uthor\x18\x04 \x01(\x0b\x32\x13.swarmlet.v1.Author\x12&\n\x04spec\x18\x05 \x01(\x0b\x32\x18.swarmlet.v1.ServiceSpec\x12\x13\n\x0bis_rollback\x18\x06 \x01(\x08\x12\x10\n\x08restores\x18\x07 \x01(\x04\x12\x45\n\rnetwork_names\x18\x08 \x03(\x0b\x32..swarmlet.v1.ServiceRevision.NetworkNamesEntry\x12\x10\n\x08obstacle\x18\t \x01(\t\x12+\n\ndeployment\x18Z \x01(\x0b\x32\x17.swarmlet.v1.Deployment\x12\x18\n\x10last_good_number\x18n \x01(\x04\x12\x35\n\x10last_deployed_at\x18\xc8\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x18\n\x0f\x66ollows_project\x18\xc9\x01 \x01(\x08\x12*\n\x08replaced\x18\xca\x01 \x01(\x0b\x32\x17.swarmlet.v1.Deployment\x1a\x33\n\x11NetworkNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xad\x02\n\nDeployment\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05stack\x18\x02 \x01(\t\x12\x12\n\nis_project\x18\x03 \x01(\x08\x12\x0f\n\x07removed\x18\x04 \x03(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\r\n\x05needs\x18\x06 \x03(\t\x12\x15\n\rmust_complete\x18\x07 \x01(\x08\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\t\x12\x31\n\tvariables\x18\t \x01(\x0b\x32\x1e.swarmlet.v1.DeployedVariables\x12\x12\n\ndependents\x18\n \x03(\t\x12\x12\n\nis_partial\x18\x0b \x01(\x08\x12\x16\n\x0eleft_out_needs\x18\x0c \x03(\t\x12\x14\n\x0cspec_digests\x18\r \x03(\x06\x12\x13\n\x0bhas_profile\x18\x0e \x01(\x08\"\"\n\x11\x44\x65ployedVariables\x12\r\n\x05names\x18\x01 \x03(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmlet/api/v1/history.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a swarmlet/api/v1/operations.proto\x1a\x1bswarmlet/api/v1/specs.proto\"F\n\x0b\x41uditRecord\x12!\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x12.swarmlet.v1.Event\x12\x14\n\x0cis_by_client\x18\x02 \x01(\x08\"\xc8\x04\n\x0fServiceRevision\x12\x12\n\nservice_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x06\x61uthor\x18\x04 \x01(\x0b\x32\x13.swarmlet.v1.Author\x12&\n\x04spec\x18\x05 \x01(\x0b\x32\x18.swarmlet.v1.ServiceSpec\x12\x13\n\x0bis_rollback\x18\x06 \x01(\x08\x12\x10\n\x08restores\x18\x07 \x01(\x04\x12\x45\n\rnetwork_names\x18\x08 \x03(\x0b\x32..swarmlet.v1.ServiceRevision.NetworkNamesEntry\x12\x10\n\x08obstacle\x18\t \x01(\t\x12+\n\ndeployment\x18Z \x01(\x0b\x32\x17.swarmlet.v1.Deployment\x12\x18\n\x10last_good_number\x18n \x01(\x04\x12\x35\n\x10last_deployed_at\x18\xc8\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x18\n\x0f\x66ollows_project\x18\xc9\x01 \x01(\x08\x12*\n\x08replaced\x18\xca\x01 \x01(\x0b\x32\x17.swarmlet.v1.Deployment\x12\x1b\n\x12last_deployment_id\x18\xcb\x01 \x01(\t\x1a\x33\n\x11NetworkNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xad\x02\n\nDeployment\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05stack\x18\x02 \x01(\t\x12\x12\n\nis_project\x18\x03 \x01(\x08\x12\x0f\n\x07removed\x18\x04 \x03(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\r\n\x05needs\x18\x06 \x03(\t\x12\x15\n\rmust_complete\x18\x07 \x01(\x08\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\t\x12\x31\n\tvariables\x18\t \x01(\x0b\x32\x1e.swarmlet.v1.DeployedVariables\x12\x12\n\ndependents\x18\n \x03(\t\x12\x12\n\nis_partial\x18\x0b \x01(\x08\x12\x16\n\x0eleft_out_needs\x18\x0c \x03(\t\x12\x14\n\x0cspec_digests\x18\r \x03(\x06\x12\x13\n\x0bhas_profile\x18\x0e \x01(\x08\"\"\n\x11\x44\x65ployedVariables\x12\r\n\x05names\x18\x01 \x03(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,11 +39,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUDITRECORD']._serialized_start=142
   _globals['_AUDITRECORD']._serialized_end=212
   _globals['_SERVICEREVISION']._serialized_start=215
-  _globals['_SERVICEREVISION']._serialized_end=770
-  _globals['_SERVICEREVISION_NETWORKNAMESENTRY']._serialized_start=719
-  _globals['_SERVICEREVISION_NETWORKNAMESENTRY']._serialized_end=770
-  _globals['_DEPLOYMENT']._serialized_start=773
-  _globals['_DEPLOYMENT']._serialized_end=1074
-  _globals['_DEPLOYEDVARIABLES']._serialized_start=1076
-  _globals['_DEPLOYEDVARIABLES']._serialized_end=1110
+  _globals['_SERVICEREVISION']._serialized_end=799
+  _globals['_SERVICEREVISION_NETWORKNAMESENTRY']._serialized_start=748
+  _globals['_SERVICEREVISION_NETWORKNAMESENTRY']._serialized_end=799
+  _globals['_DEPLOYMENT']._serialized_start=802
+  _globals['_DEPLOYMENT']._serialized_end=1103
+  _globals['_DEPLOYEDVARIABLES']._serialized_start=1105
+  _globals['_DEPLOYEDVARIABLES']._serialized_end=1139
 # @@protoc_insertion_point(module_scope)

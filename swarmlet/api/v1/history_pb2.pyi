@@ -89,6 +89,7 @@ class ServiceRevision(_message.Message):
     LAST_DEPLOYED_AT_FIELD_NUMBER: _builtins.int
     FOLLOWS_PROJECT_FIELD_NUMBER: _builtins.int
     REPLACED_FIELD_NUMBER: _builtins.int
+    LAST_DEPLOYMENT_ID_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     number: _builtins.int
     """From 1, per service."""
@@ -101,6 +102,8 @@ class ServiceRevision(_message.Message):
     """If it was made during an unfinished update: the revision from before that update. Else 0."""
     follows_project: _builtins.bool
     """`compose up` has made the last deployment of files before this revision. That one may have left the history."""
+    last_deployment_id: _builtins.str
+    """The id of the deployment at `last_deployed_at`. Empty in the revisions of older leaders."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
         """Either may be absent if the spec is older than the swarm's history."""
@@ -144,10 +147,11 @@ class ServiceRevision(_message.Message):
         last_deployed_at: _timestamp_pb2.Timestamp | None = ...,
         follows_project: _builtins.bool = ...,
         replaced: Global___Deployment | None = ...,
+        last_deployment_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "last_deployed_at", b"last_deployed_at", "replaced", b"replaced", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "follows_project", b"follows_project", "is_rollback", b"is_rollback", "last_deployed_at", b"last_deployed_at", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "replaced", b"replaced", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "follows_project", b"follows_project", "is_rollback", b"is_rollback", "last_deployed_at", b"last_deployed_at", "last_deployment_id", b"last_deployment_id", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "replaced", b"replaced", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -80,6 +80,7 @@ def new_revisions(
         revision.last_deployed_at.CopyFrom(
             last.created_at if last.deployment.id else last_deployed_before(last)
         )
+        revision.last_deployment_id = last.deployment.id or last.last_deployment_id
     if old is not None and _is_skipped_by_rollbacks(view, old):
         revision.last_good_number = number_before(earlier[-1])
     if isinstance(request, pb.CreateServiceRequest | pb.UpdateServiceRequest) and request.deployment.id:

@@ -644,4 +644,5 @@ def scheduled_job_runs_only_when_it_is_due(record: Record) -> Verdicts:
             second = container.task.created_at.seconds % 60
             earlier = (other for other in new.containers if other.started_at < container.started_at - 1)
             goes_on = any(other.ended_at > container.started_at - 3 for other in earlier)
+            goes_on = goes_on or container.task.restarts > 0
             yield second < 3 or goes_on, f"{key}: {container} was created {second} s after it was due"

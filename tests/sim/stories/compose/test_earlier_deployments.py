@@ -111,6 +111,19 @@ async def test_a_rollback_is_refused_once_the_last_deployment_has_left_the_histo
     assert images(operator, "shop_web") == ["ok:1" if is_known else "ok:2"]
 
 
+@story(on_workers)
+async def test_a_rollback_is_refused_once_the_first_change_of_its_deployment_has_left_the_history(operator):
+    for image in ("ok:1", "ok:2"):
+        await up(operator, db=service(image), web=service(image, depends_on=["db"]))
+    for _ in range(REVISIONS_SHOWN + 1):
+        await run(operator, "service restart shop_db")
+
+    output = await compose(operator, "rollback", status=1)
+
+    assert "the history of shop_db does not go back" in output
+    assert images(operator, "shop_db") + images(operator, "shop_web") == ["ok:2", "ok:2"]
+
+
 @story(on_workers, {"steps": 1, "image": "ok:2"}, {"steps": 2, "image": "ok:1"})
 async def test_a_release_that_was_deployed_again_is_rolled_back_to_what_ran_before(operator):
     for image in ("ok:1", "ok:2", "ok:3"):
