@@ -1,4 +1,4 @@
-# `quick-tier` and `suites` together run what `.ci/run` runs without arguments. The others are a new user's first steps.
+# `quick-tier` and `suites` together run what `.ci/run` runs without arguments. The others cover servers' Python, and a new user's first steps.
 name: CI
 
 on:
@@ -18,6 +18,12 @@ jobs:
     uses: ./.github/workflows/job.yml
     with:
       command: bash .ci/run --first
+  oldest-python:
+    uses: ./.github/workflows/job.yml
+    with:
+      command: >-
+        apt-get install -y -qq --no-install-recommends python3-venv &&
+        bash -c "$(grep -m 1 '&& tools/check.sh$' README.md)"
   suites:
     strategy:
       fail-fast: false
@@ -71,7 +77,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.x"
+          python-version-file: .python-version
       - run: python3 -m venv .venv && .venv/bin/pip install -q -e .
       - name: Start the client, and load the commands that a laptop needs
         run: |

@@ -91,7 +91,7 @@ def test_ansible_is_allowed_and_locked_in_a_version_that_runs_on_that_python(pyt
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 def test_dependencies_have_wheels_for_intel_macs(python, tmp_path):
     # pip evaluates markers for this machine. PySyncObj has no wheel, but is plain Python.
     needed = [f"{each.name}{each.specifier}" for each in on(INTEL_MAC, RUNNING) if each.name != "pysyncobj"]
