@@ -124,7 +124,8 @@ class Init:
                     (os.POSIX_SPAWN_OPEN, 1, service.log, flags, 0o600),
                     (os.POSIX_SPAWN_DUP2, 1, 2),
                 ],
-                setsid=True,
+                # Some builds of Python lack `setsid` here.
+                setpgroup=0,
             )
         except OSError as error:
             raise ServiceFailed(f"cannot run {service.command[0]}: {error.strerror}") from error
