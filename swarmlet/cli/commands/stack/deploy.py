@@ -31,6 +31,7 @@ from swarmlet.client.work import CommandRecord
 from swarmlet.compose.convert import Stack
 from swarmlet.convergence.goal import Goal
 from swarmlet.rules.data.volumes import describe_claimed
+from swarmlet.rules.services.dependencies import runs_once
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.overwritten import overwritten_settings
@@ -233,11 +234,12 @@ class _Run:
     def _has_changed_service_failed(self, undo: DeploymentPlan | None = None) -> bool:
         """Whether a change was refused, or a service has failed whose update this deployment awaits.
 
-        An update that was under way before counts only if `undo`, the deployment's rollback, covers it.
+        An update that was under way before counts only if `undo`, the deployment's rollback, covers it, or
+        if it is that of a migration, which no rollback covers.
         """
         covered = {change.spec.name for change in (undo or self._plan).services}
         resumed = {
-            change.current.id: change.spec.name in covered
+            change.current.id: change.spec.name in covered or runs_once(change.current)
             for change in self._plan.services
             if change.current is not None and change.current.update_status.state in UNFINISHED
         }
