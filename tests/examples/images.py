@@ -106,7 +106,10 @@ def python(directory, requirements):
     _write_root(directory / "python.tar", files, texts)
     return Image(
         directory / "python.tar",
-        [_PATH, "ENV PIP_NO_INDEX=1 PIP_ROOT_USER_ACTION=ignore PIP_FIND_LINKS=/wheels LANG=C.UTF-8"],
+        [
+            f"{_PATH}:{program.parent}",
+            "ENV PIP_NO_INDEX=1 PIP_ROOT_USER_ACTION=ignore PIP_FIND_LINKS=/wheels LANG=C.UTF-8",
+        ],
     )
 
 

@@ -13,10 +13,19 @@ import pytest
 
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
+from swarmlet.util import syscalls
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "ccddd9da"
 """The commit of 0.11. A test that needs one particular release names that itself."""
+_PROVIDE_SYSCALLS = """
+import signal
+
+if not hasattr(os, "memfd_create"):
+    os.MFD_CLOEXEC, os.memfd_create = _MFD_CLOEXEC, lambda name, flags=0: memfd_create(name)
+if not hasattr(os, "pidfd_open"):
+    os.pidfd_open, signal.pidfd_send_signal = lambda pid, flags=0: pidfd_open(pid), pidfd_send_signal
+"""
 
 
 def archive(commit: str, *paths: str) -> bytes:
@@ -36,6 +45,8 @@ def archive(commit: str, *paths: str) -> bytes:
 def extract(commit: str, directory: Path, *paths: str) -> None:
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive(commit, *paths), check=True)
+    # Early releases expect these calls in every build of Python.
+    (directory / "sitecustomize.py").write_text(Path(syscalls.__file__).read_text() + _PROVIDE_SYSCALLS)
 
 
 def run_client(source: Path, host: str, *words: str, stdin: str = "") -> str:
