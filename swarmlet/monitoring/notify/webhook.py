@@ -94,6 +94,8 @@ async def post(url: str, body: dict[str, Any]) -> None:
     try:
         # Read anew, so that an authority that was added to the host counts without a restart.
         trust = await asyncio.to_thread(ssl.create_default_context)
+        # Since Python 3.13 that refuses many private roots.
+        trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
         async with (
             aiohttp.ClientSession(timeout=timeout, trust_env=True) as session,
             # A redirect would turn it into a GET, whose success means nothing.

@@ -25,6 +25,7 @@ from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_node
 from tests.unit.control.fakes import make_fixture
+from tests.unit.registry.memory_registry import authority
 
 SLOW = Problem(WARNING, "service", "web", "web has 1 of 2 running")
 DOWN = Problem(CRITICAL, "service", "web", "web does not run")
@@ -244,6 +245,26 @@ async def test_a_post_is_retried_and_the_next_leader_posts_only_the_resolution(q
     assert first["text"].startswith("Critical: Node lost is down\nIts daemon does not respond")
     assert second["message"].startswith("Resolved: Node lost is down\nSwarm ")
     assert [each["status"] for body in (first, second) for each in body["problems"]] == ["new", "resolved"]
+
+
+async def test_a_post_trusts_a_private_authority_without_key_identifiers(tmp_path, monkeypatch) -> None:
+    context, bodies = authority(tmp_path / "root.pem")(tmp_path), []
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "root.pem"))
+
+    async def receive(request):
+        bodies.append(await request.json())
+        return web.Response()
+
+    application = web.Application()
+    application.router.add_post("/", receive)
+    server = TestServer(application)
+    await server.start_server(ssl=context)
+    try:
+        await webhook.post(str(server.make_url("/")), {"text": "down"})
+    finally:
+        await server.close()
+
+    assert bodies == [{"text": "down"}]
 
 
 async def test_a_post_uses_the_systems_current_trusted_certificate_authorities(tmp_path, monkeypatch) -> None:
