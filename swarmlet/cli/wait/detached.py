@@ -25,7 +25,7 @@ _POLL_SECONDS = 0.25
 
 def wait_for_stack(client: Client, name: str, flags: Mapping[str, Any], result: CommandResult) -> None:
     """Waits for all services of the stack. Raises CliError, also if a command has not reached them all."""
-    work = _ended_command(client, name, flags["wait_timeout"])
+    work, was_running = _ended_command(client, name, flags["wait_timeout"])
     services = client.find(pb.Service, stack_filter(name))
     if not services:
         raise CliError(f"nothing found in stack: {name}")
@@ -33,16 +33,32 @@ def wait_for_stack(client: Client, name: str, flags: Mapping[str, Any], result: 
         f'{describe_work(record)} has not finished, so services may lack its changes: see "swarmlet status"'
         for record in unfinished(work)[-1:]
     ]
+    if was_running and any(_was_undone(client, service, work) for service in services):
+        others.append(
+            f'{describe_work(work)} has failed, and was undone: see "swarmlet stack history {name}"'
+        )
     wait_for_detached(client, services, flags, result, others)
 
 
-def _ended_command(client: Client, stack: str, timeout: WaitTimeout | None) -> pb.Work:
-    """Returns the stack's command record, once no command is running or the timeout has passed."""
+def _was_undone(client: Client, service: pb.Service, work: pb.Work) -> bool:
+    """Whether the service has been rolled back during the recorded command, which is no rollback itself."""
+    revisions = client.read(
+        client.control.ListRevisions, pb.ListRevisionsRequest(reference=service.id)
+    ).revisions
+    is_deploying = not work.spec.kind.endswith("rollback")
+    is_recent = revisions[-1].created_at.ToNanoseconds() >= work.created_at.ToNanoseconds()
+    return is_deploying and is_recent and revisions[-1].is_rollback
+
+
+def _ended_command(client: Client, stack: str, timeout: WaitTimeout | None) -> tuple[pb.Work, bool]:
+    """Waits for the stack's command until the timeout. Returns its record, and whether it was running."""
+    was_running = False
     deadline = time.monotonic() + (math.inf if timeout is None else timeout.seconds)
     while True:
         response = client.read(client.control.GetWork, pb.GetWorkRequest(name=stack_subject(stack)))
         if not is_alive(response.work, response.time.seconds) or time.monotonic() >= deadline:
-            return response.work
+            return response.work, was_running
+        was_running = True
         time.sleep(_POLL_SECONDS)
 
 

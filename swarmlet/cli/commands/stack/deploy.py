@@ -262,13 +262,14 @@ class _Run:
         """Rolls the failed deployment back, and returns a sentence for each thing that it has not undone."""
         work, result = self._work, self.result
         assert work is not None
+        added = [change.spec.name for change in self._plan.services if change.current is None]
         try:
             # A later command has the stack now. That also fences each of the changes below.
             work.update()
             if not self._has_changed_service_failed():
                 result.not_undone = [_NOT_AT_FAULT]
-            elif not has_release(self._plan):
-                added = [change.spec.name for change in self._plan.services if change.current is None]
+            # Adding a service may be all that an unfinished attempt has left to do.
+            elif not (has_release(self._plan) or (added and work.left)):
                 result.not_undone = [
                     "This deployment has only added, scaled or restarted services",
                     *(added_note(name) for name in added if result.services[name].is_changed),
@@ -290,8 +291,10 @@ class _Run:
             result.not_undone = [_NOT_AT_FAULT]
             return
         _, *notes = plan.warnings
-        click.echo(f"Undoing the deployment of {plan.stack.name}")
         result.not_undone = [*notes, *_kept_scales(self._plan, state)]
+        if not plan.services:
+            return
+        click.echo(f"Undoing the deployment of {plan.stack.name}")
         flags = {**self._flags, "rollback_on_failure": False, "allow_data_loss": False}
         flags.pop("resolve_image")
         rollback = CommandResult()

@@ -153,10 +153,27 @@ async def test_status_is_well_if_all_changes_of_a_failed_deployment_have_to_stay
     await run(operator, release(operator, 1))
     line = release(operator, 1, bad="api", db="redis:2", api={"image": "ok:1"})
 
-    await run(operator, f"{line} {UNDO} --wait-timeout 20s", 1)
+    result = await report(operator, f"{line} {UNDO} --wait-timeout 20s", 1)
 
+    assert (result["Outcome"], len(result["NotUndone"])) == ("failed", 2)
     await run(operator, "service rm shop_api")
     await run(operator, "status")
+
+
+@story(on_workers)
+async def test_a_retry_that_only_has_to_add_a_service_undoes_the_first_attempt(operator):
+    await run(operator, release(operator, 1))
+    line = release(
+        operator, 2, api={"image": "ok:3", "depends_on": {"web": {"condition": "service_healthy"}}}
+    )
+    behaviours = {"ok:2": Behaviour(prepare_seconds=60.0), "ok:3": CRASH}
+    behave(operator, lambda task: behaviours.get(task.spec.container_spec.image))
+    await run(operator, f"{line} --wait-timeout 10s", 1)
+    await asyncio.sleep(180)
+
+    await run(operator, f"{line} {UNDO} --wait-timeout 20s", 1)
+
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:1"]
 
 
 @story(on_workers, {"flag": ""}, {"flag": UNDO})
@@ -171,20 +188,23 @@ async def test_an_update_that_an_earlier_release_left_paused_undoes_no_later_one
     assert "stack rollback" not in output
 
 
-@story(on_workers)
+@story(on_workers, {"is_undone": False}, {"is_undone": True})
 async def test_a_wait_beside_a_running_deployment_has_its_verdict(operator):
     await run(operator, release(operator, 1))
+    await run(operator, release(operator, 2))
     leader = operator.world.leader()
     request = pb.BeginWorkRequest(spec=pb.WorkSpec(name="stack shop", kind="stack deploy"))
     request.seen_id = operator._view.work.by_name("stack shop").id
     begun = await run_in(leader.listener.process, lambda: leader.control.begin_work(request))
+    if operator.case["is_undone"]:
+        await run(operator, "service rollback shop_web")
     waiting = asyncio.ensure_future(operator.run("stack wait shop"))
     await asyncio.sleep(20)
 
     finish = pb.UpdateWorkRequest(id=begun.id, state=pb.WORK_STATE_FINISHED)
     await run_in(leader.listener.process, lambda: leader.control.update_work(finish))
 
-    assert (await waiting).status == 0
+    assert (await waiting).status == operator.case["is_undone"]
 
 
 @story(on_workers, *ACTIONS)
