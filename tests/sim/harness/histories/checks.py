@@ -270,11 +270,11 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
 
 
 def _replaces_lone_canaries(record: Record, key: str, old: Service) -> bool:
-    """Whether the act is a release or a rollback during a hold in which only the canaries can serve.
+    """Whether the act is a release or a rollback during a hold or pause in which only new tasks can serve.
 
-    Both replace the canaries first, and leave the other replicas as they are, even broken ones.
+    Both replace those tasks first, and leave the other replicas as they are, even broken ones.
     """
-    if old.state != "held" or is_good(record.good[key].image):
+    if not (old.state == "held" or old.is_paused) or is_good(record.good[key].image):
         return False
     aims = record.aims.get(key, ())
     return record.is_rollback or any(

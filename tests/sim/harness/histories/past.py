@@ -22,6 +22,8 @@ class ServicePast:
     kept: set[tuple[str, object]] = field(default_factory=set)
     """The fields and values that were set before a release was good. A rollback may keep them."""
     needs: set[str] = field(default_factory=set)
+    needs_by_release: dict[object, set[str]] = field(default_factory=dict)
+    """What a rollback to each release restores."""
     stopped_replicas: int = 0
     """What `compose start` brings back."""
     restored: Settings | None = None
@@ -87,7 +89,9 @@ class Past:
             # A canary that crashes late is rolled back after its deployment has ended.
             deployed = record.at_exit.services[key] if record.has_succeeded else service
             if record.kind == "deploy" and deployed.settings in record.aims.get(key, ()):
-                past.needs = record.needs[key]
+                past.needs = past.needs_by_release[deployed.settings.release] = record.needs[key]
+            elif record.is_rollback and key in record.aims:
+                past.needs = past.needs_by_release.get(service.settings.release, past.needs)
             if service.settings.replicas:
                 past.stopped_replicas = 0
 
