@@ -1,11 +1,14 @@
-"""Swarmlet and what it needs, as wheels: from what is installed here, so that no package index is asked."""
+"""Swarmlet and what it needs, as wheels, so that the machines ask no package index."""
 
 from __future__ import annotations
 
 import os
+import platform
 import subprocess
 import sys
 from pathlib import Path
+
+from packaging import tags
 
 from swarmlet.install import wheels
 
@@ -26,8 +29,11 @@ def build_wheel(directory: Path, checkout: Path = _CHECKOUT) -> Path:
 
 
 def pack_requirements(directory: Path) -> None:
-    """Writes a wheel of every package that the checkout needs, and of those that they need."""
-    for found in wheels.required():
-        # Any of them will do, but the first may be that of Python 2.
-        name, content = wheels.repack(found, wheels.tags_of(found)[-1])
+    """Writes a wheel of every package that the checkout needs, for the Python of the machines."""
+    probe = ["/usr/bin/python3", "-c", "import platform; print(platform.python_version())"]
+    python = subprocess.check_output(probe, text=True).strip()
+    release = tuple(map(int, python.split(".")[:2]))
+    host_tags = [*tags.cpython_tags(release), *tags.compatible_tags(release)]
+    versions = wheels.tested_versions(python, platform.machine())
+    for name, content in wheels.collect(versions, [*map(str, host_tags)]):
         (directory / name).write_bytes(content)

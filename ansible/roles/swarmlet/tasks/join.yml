@@ -5,7 +5,10 @@
 
 - name: Check that there is one swarm, and no host in another
   ansible.builtin.include_tasks: one_swarm.yml
-  when: swarmlet_seed != ''
+  when:
+    - swarmlet_seed != ''
+    # A dry run has only pretended to make the swarm.
+    - not ansible_check_mode or swarmlet_answering | length > 0
 
 - name: Join
   when:
