@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 from packaging import tags
-
 from swarmlet.install import wheels
 
 _CHECKOUT = Path(__file__).parents[2]
