@@ -17,7 +17,7 @@ import pytest
 
 from swarmlet import __version__
 from tests.deploy.playbook_swarm import AnsibleSwarm, bare_site, changes, until
-from tests.deploy.wheels import build_wheel
+from tests.deploy.wheels import build_wheel, pack_requirements
 from tests.released import sources
 
 MANAGERS, WORKERS = ("node1", "node2", "node3"), ("node4",)
@@ -142,6 +142,7 @@ def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majori
     older.mkdir()
     sources.extract(sources.LAST_RELEASE, older / "source")
     shutil.copy(build_wheel(older, older / "source"), site.machines.directory / "wheels")
+    pack_requirements(site.machines.directory / "wheels", older / "source")
     before = site.machines.run("node2", "readlink", "/opt/swarmlet/current")
     to_0_11 = ("upgrade", "--limit", "node2", "--extra-vars", "swarmlet_version=0.11.0")
 

@@ -7,6 +7,7 @@ import platform
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 from packaging import tags
 from swarmlet.install import wheels
@@ -27,12 +28,13 @@ def build_wheel(directory: Path, checkout: Path = _CHECKOUT) -> Path:
     return next((directory / "wheels").glob("swarmlet-*.whl"))
 
 
-def pack_requirements(directory: Path) -> None:
+def pack_requirements(directory: Path, checkout: Path = _CHECKOUT) -> None:
     """Writes a wheel of every package that the checkout needs, for the Python of the machines."""
     probe = ["/usr/bin/python3", "-c", "import platform; print(platform.python_version())"]
     python = subprocess.check_output(probe, text=True).strip()
     release = tuple(map(int, python.split(".")[:2]))
     host_tags = [*tags.cpython_tags(release), *tags.compatible_tags(release)]
-    versions = wheels.tested_versions(python, platform.machine())
+    with mock.patch.object(wheels, "_PACKAGE", checkout / "swarmlet"):
+        versions = wheels.tested_versions(python, platform.machine())
     for name, content in wheels.collect(versions, [*map(str, host_tags)]):
         (directory / name).write_bytes(content)

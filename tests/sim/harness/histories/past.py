@@ -67,7 +67,10 @@ class Past:
                 self._add_change(record, self.services[key], old, new)
                 if record.may_be_undone:
                     # `service rollback` undoes the deployment's own rollback, if there was one.
-                    self.services[key].previous += record.aims[key]
+                    past = self.services[key]
+                    past.previous += record.aims[key]
+                    # It keeps the replicas, also where that rollback has scaled a failed one-shot to 0.
+                    past.previous += [replace(aim, replicas=new.settings.replicas) for aim in past.previous]
         if MIGRATION in self.services.keys() - record.after.services.keys():
             self.deployments = [changes for changes in self.deployments if changes.keys() != {MIGRATION}]
         for key in self.services.keys() - record.after.services.keys():
