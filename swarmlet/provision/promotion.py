@@ -23,7 +23,10 @@ def await_promotion(client: Client, node_id: str) -> bool:
         node = client.get(pb.Node, node_id)
         name, has_vote = node.description.hostname or node_id, node.HasField("manager_status")
         if node.spec.role != pb.NODE_ROLE_MANAGER:
-            raise CliError(f"node {name} was demoted meanwhile")
+            raise CliError(
+                f"node {name} is no manager, because another command has demoted it meanwhile. "
+                f'If it should be one, run "swarmlet node promote {name}" again.'
+            )
         if has_vote or node.status.state != pb.NODE_STATE_READY:
             return ""
         if error := node.description.promotion_error:

@@ -29,6 +29,15 @@ pytestmark = pytest.mark.timeout(300)
 
 ALL = ("manager1", "manager2", "manager3", "worker1", "worker2")
 MANAGERS = ALL[:3]
+ROLE_CONFLICTS = (
+    "loss of quorum",
+    "the last manager",
+    "not a swarm manager",
+    "does not have a leader",
+    "out of sequence",
+    "another command has demoted it",
+)
+"""How a promotion or demotion may fail beside others."""
 
 
 @pytest.fixture(scope="module")
@@ -82,12 +91,6 @@ def test_concurrent_promotions_and_demotions_converge_to_the_desired_roles(group
     with _writing(group, "manager3") as written, ThreadPoolExecutor(len(requested)) as pool:
         outcomes = list(pool.map(lambda words: _tried(group, *words), requested))
 
-    for words, (status, output) in zip(requested, outcomes, strict=True):
-        is_clear = status == 0 or re.search(
-            "loss of quorum|the last manager|not a swarm manager|does not have a leader|out of sequence",
-            output,
-        )
-        assert is_clear, (words, output)
     group.until(lambda: _is_as_desired(group), "the group as wanted")
     someone = _a_manager(group)
     assert set(written) <= set(group.swarmlet("service", "ls", "--format", "{{.Name}}", node=someone).split())
@@ -95,6 +98,9 @@ def test_concurrent_promotions_and_demotions_converge_to_the_desired_roles(group
     _until_managers(group, {*MANAGERS, *_wanted_managers(group, someone)}, ask=someone)
     group.swarmlet("node", "demote", "worker1", "worker2", node="manager1")
     _until_managers(group, MANAGERS, ask="manager1")
+    # Checked last, so that a failure leaves the other tests their managers.
+    for words, (status, output) in zip(requested, outcomes, strict=True):
+        assert status == 0 or re.search("|".join(ROLE_CONFLICTS), output), (words, output)
 
 
 def test_a_manager_learns_of_its_demotion_although_all_managers_in_its_log_are_gone(group: Commands) -> None:

@@ -13,6 +13,7 @@ from swarmlet.cli.commands.swarm import lock
 from swarmlet.client import pb as pb_of_commands
 from swarmlet.client.errors import CliError
 from swarmlet.client.losses import Warnings
+from swarmlet.provision import promotion
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, lines, node, service, task
 
 
@@ -237,6 +238,22 @@ def test_promote_fails_with_the_nodes_error_also_when_it_is_repeated(cluster: Fa
 
         assert (result.exit_code, result.stdout) == (1, "")
         assert "node two cannot become a manager: cannot listen on 10.0.0.2:2377" in result.stderr
+
+
+def test_promote_fails_if_another_command_demotes_the_node_meanwhile(
+    cluster: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def demote_first(client, node_id):
+        cluster.nodes[0].spec.role = pb.NODE_ROLE_WORKER
+        return await_promotion(client, node_id)
+
+    await_promotion = promotion.await_promotion
+    monkeypatch.setattr(promotion, "await_promotion", demote_first)
+
+    result = cluster.run("node", "promote", "two")
+
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "another command has demoted it" in result.stderr and "swarmlet node promote two" in result.stderr
 
 
 def test_the_promotion_of_a_node_that_is_down_is_pending(cluster: FakeDaemon) -> None:
