@@ -37,6 +37,11 @@ def check_capacity(view: Tables, network: pb.Network, families: Collection[int] 
     _check_capacity(network, families, _held_count(view, network.id))
 
 
+def free_count(view: Tables, network: pb.Network) -> int:
+    """Returns for how many more tasks the network has addresses, at least."""
+    return max(0, min(_capacities(network).values(), default=0) - _held_count(view, network.id))
+
+
 def _check_capacity(network: pb.Network, families: Collection[int], held: int) -> None:
     for family, capacity in _capacities(network).items():
         if family in families and capacity <= held:

@@ -115,7 +115,9 @@ class Allocator:
             case ("users", str(network_id)):
                 return ReconcilePlan(others=list(_users(view, network_id)))
             case ("room", str(network_id)):
-                return ReconcilePlan(others=list(_waiting_for(view, network_id)))
+                plan = ReconcilePlan(others=[("shares", network_id)])
+                plan.gradual = _plan_room(view, network_id, now, plan)
+                return plan
             case ("down", str(node_id)):
                 held = (a for task in view.tasks.find("node", node_id) for a in task.networks_attachments)
                 return ReconcilePlan(
@@ -202,8 +204,9 @@ def _plan_service(view: Tables, service_id: str, now: datetime, plan: ReconcileP
         earlier = [task for task in waiting if is_allocated_for(view, service, task)]
         blocked = [task for task in waiting if not is_allocated_for(view, service, task)]
         return [*_plan_tasks(view, earlier, now, plan), *_plan_failure(view, failure, blocked, now, plan)]
-    cleared = [_set_task_error(task.id, "") for task in waiting if task.status.err]
-    return [_allocate_service(service.id), *cleared]
+    # Its tasks are next, also if another service of the same round takes what it needs.
+    plan.others.append(("service", service.id))
+    return [_allocate_service(service.id)]
 
 
 def _placeholder_service(service_id: str) -> pb.Service | None:
@@ -262,14 +265,29 @@ def _users(view: Tables, network_id: str) -> Iterator[Key]:
         yield from (("node", node.id) for node in view.nodes)
 
 
-def _waiting_for(view: Tables, network_id: str) -> Iterator[Key]:
-    """Yields the keys that may wait for an address on the network.
+def _plan_room(view: Tables, network_id: str, now: datetime, plan: ReconcilePlan) -> Iterator[Edit | None]:
+    """Yields the edits of services that may wait for the network, until they could use its free addresses up.
 
-    Any NEW task may, since its service may need a virtual IP on a network that the task is not on. A service
-    without tasks gets its virtual IP once it has tasks.
+    Any NEW task may wait, since its service may need a virtual IP on a network that the task is not on. A
+    service without tasks gets its virtual IP once it has tasks.
     """
-    yield from (("service", task.service_id) for task in view.tasks.find("state", pb.TASK_STATE_NEW))
-    yield "shares", network_id
+    network = view.networks.get(network_id)
+    service_ids = dict.fromkeys(task.service_id for task in view.tasks.find("state", pb.TASK_STATE_NEW))
+    if network is None or not service_ids:
+        return
+    free_count = addresses.free_count(view, network)
+    if not free_count:
+        if any(lost_tasks.tasks_on(view, network_id)):
+            plan.others += (("service", service_id) for service_id in service_ids)
+        return
+    for service_id in service_ids:
+        edits = _plan_service(view, service_id, now, plan)
+        yield from edits or [None]
+        free_count -= len(edits)
+        if free_count <= 0:
+            # Not every edit takes one of these addresses.
+            plan.others.append(("room", network_id))
+            return
 
 
 def _plan_address_blocks(view: Tables, network_id: str) -> list[Edit]:

@@ -9,6 +9,7 @@ waits for an orphaned task.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import datetime
 
 from swarmlet.api import pb
@@ -34,10 +35,7 @@ def reclaim(
     if not isinstance(failure, AddressesExhausted):
         return []
     lost_ids = []
-    for task in view.tasks.find("network", failure.network_id):
-        node = view.nodes.get(task.node_id)
-        if node is None or not _is_lost(view, task, node):
-            continue
+    for task, node in tasks_on(view, failure.network_id):
         until = _awaited_until(view, task, node)
         # A later end was written by a clock that was ahead.
         if until is not None and now < until <= now + 2 * STAND_IN_DELAY:
@@ -45,6 +43,14 @@ def reclaim(
         else:
             lost_ids.append(task.id)
     return [_orphan(task_id, now) for task_id in sorted(lost_ids)[:count]]
+
+
+def tasks_on(view: Tables, network_id: str) -> Iterator[tuple[pb.Task, pb.Node]]:
+    """Yields the lost tasks that have an address on the network, each with its node."""
+    for task in view.tasks.find("network", network_id):
+        node = view.nodes.get(task.node_id)
+        if node is not None and _is_lost(view, task, node):
+            yield task, node
 
 
 def _awaited_until(view: Tables, task: pb.Task, node: pb.Node) -> datetime | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import ipaddress
+import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
@@ -38,7 +39,10 @@ class Pool:
 
     def address(self, position: int) -> str:
         """Returns the address at this position of the pool, with its prefix length."""
-        return f"{self.subnet.network_address + self.first + position}/{self.subnet.prefixlen}"
+        # Searches format every address that they pass, and `ipaddress` takes five times as long.
+        family, size_bytes = (socket.AF_INET, 4) if self.subnet.version == 4 else (socket.AF_INET6, 16)
+        number = int(self.subnet.network_address) + self.first + position
+        return f"{socket.inet_ntop(family, number.to_bytes(size_bytes))}/{self.subnet.prefixlen}"
 
     def has(self, address: IPAddress) -> bool:
         """Whether the address is in the pool's range and is not reserved."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import ipaddress
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarmlet.api import networks, pb
+from swarmlet.manager.allocator import allocator
 from swarmlet.manager.allocator.subnets import allocated_network
 from swarmlet.store.store import Transaction
 from tests.builders import a_node, a_service, an_id
@@ -436,6 +438,46 @@ def test_a_service_that_finds_no_virtual_ip_waits_with_its_tasks() -> None:
 
         assert virtual_ips(cluster, "one") == {"tiny": "10.1.0.2/30"}
         assert [t.status.err for t in cluster.tasks("two")] == [f"{NO_IPV4}tiny ({tiny.id})"]
+
+
+def test_a_service_that_loses_the_last_address_to_one_of_the_same_round_says_why() -> None:
+    tiny = an_overlay("tiny", "10.1.0.0/30")
+    with Cluster(a_node(), tiny) as cluster:
+        cluster.run(1)
+        cluster.add(on(a_service("one", replicas=0), tiny))
+        cluster.add(on(a_service("two"), tiny))
+        cluster.run(1)
+
+        assert [t.status.err for t in cluster.tasks("two")] == [f"{NO_IPV4}tiny ({tiny.id})"]
+
+
+def test_a_freed_address_is_offered_to_one_of_many_waiting_services() -> None:
+    tiny = an_overlay("tiny", "10.1.0.0/30")
+    with Cluster(a_node(), tiny, on(a_service("first", replicas=0), tiny)) as cluster:
+        cluster.run(1)
+        for number in range(30):
+            cluster.add(on(a_service(f"s{number}"), tiny))
+        cluster.run(1)
+        cluster.remove_service("first")
+
+        with mock.patch.object(allocator, "_plan_service", wraps=allocator._plan_service) as plan_service:
+            cluster.run(1)
+
+        assert sum(bool(service.endpoint.virtual_ips) for service in cluster.view.services) == 1
+        assert plan_service.call_count < 10
+
+
+def test_a_freed_address_passes_a_service_that_also_waits_for_another_network() -> None:
+    tiny, other = an_overlay("tiny", "10.1.0.0/30"), an_overlay("other", "10.2.0.0/30")
+    with Cluster(a_node(), tiny, other) as cluster:
+        for name, overlays in (("a", [tiny]), ("b", [other]), ("both", [tiny, other]), ("last", [tiny])):
+            cluster.add(on(a_service(name, endpoint_spec=pb.EndpointSpec(mode=DNSRR)), *overlays))
+            cluster.run(1)
+
+        cluster.remove_service("a")
+        cluster.run(3)
+
+        assert len(cluster.running("last")) == 1
 
 
 def test_a_released_address_is_reused_as_late_as_possible() -> None:
