@@ -30,6 +30,9 @@ from swarmlet.util.histogram import Histogram
 
 PAUSE_SECONDS = 0.005
 """The shortest time between the starts of two planning rounds."""
+SUSTAINED_PAUSE_SECONDS = 0.05
+BURST_ROUNDS = 20
+"""A token bucket for rounds that are not full. Each costs a sync, so a long series of changes is batched."""
 BUSY_SHARE_MAX = 0.5
 """The share of its time that a controller may spend planning. Under load, its rounds get larger."""
 RETRY_SECONDS = 0.5
@@ -162,6 +165,7 @@ class ReconcileLoop:
         # On the loop's clock: the wall clock may be set while a key waits.
         self._timers: dict[Key, float] = {}
         self._next_plan_at = 0.0
+        self._bucket_full_at = 0.0
         self._spent_seconds = 0.0
         self._wake = asyncio.Event()
 
@@ -210,7 +214,12 @@ class ReconcileLoop:
             except Exception:
                 log.exception("plan not committed", controller=self._controller.name)
                 self._retry_later(keys)
-            self._next_plan_at = began_at + max(PAUSE_SECONDS, self._spent_seconds / BUSY_SHARE_MAX)
+            if len(keys) < KEYS_PER_ROUND_MAX:
+                self._bucket_full_at = max(self._bucket_full_at, began_at) + SUSTAINED_PAUSE_SECONDS
+            self._next_plan_at = max(
+                began_at + max(PAUSE_SECONDS, self._spent_seconds / BUSY_SHARE_MAX),
+                self._bucket_full_at - BURST_ROUNDS * SUSTAINED_PAUSE_SECONDS,
+            )
 
     async def _plan_round(self, keys: list[Key]) -> None:
         """Plans the keys, and commits their edits in one batch."""
@@ -283,6 +292,7 @@ class ReconcileLoop:
                     await self._wake.wait()
             self._enqueue_due()
         await asyncio.sleep(max(0.0, self._next_plan_at - asyncio.get_running_loop().time()))
+        self._enqueue_due()
         self._wake.clear()
         if self._is_all_due:
             self._is_all_due = False

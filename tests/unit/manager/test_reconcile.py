@@ -149,7 +149,7 @@ def test_constant_changes_do_not_starve_a_requeued_key() -> None:
             await asyncio.sleep(1.0)
         return controller.planned.count(service.id)
 
-    assert run_virtually(times_in_a_second) >= 9
+    assert run_virtually(times_in_a_second) >= 1 / (0.1 + reconcile.SUSTAINED_PAUSE_SECONDS)
 
 
 async def test_setting_the_clock_back_does_not_delay_a_requeued_key() -> None:
@@ -362,6 +362,27 @@ def test_a_busy_controller_plans_for_only_about_half_of_the_time() -> None:
         return len(controller.planned) * 0.02 / (loop.time() - began)
 
     assert 0.3 < run_virtually(share_of_planning) < 0.55
+
+
+def test_a_long_series_of_changes_is_batched_and_a_short_one_afterwards_is_not() -> None:
+    async def rounds_for(*counts: int) -> list[int]:
+        store, controller, node = make_store(), Scripted(), a_node()
+        await store.update(lambda tx: tx.create(node))
+        rounds = []
+        async with running(store, controller):
+            for count in counts:
+                await asyncio.sleep(1.1)
+                controller.planned.clear()
+                for _ in range(count):
+                    await store.update(lambda tx: tx.update(store.view.nodes.get(node.id) or node))
+                    await asyncio.sleep(0.01)
+                rounds.append(len(controller.planned))
+        return rounds
+
+    long_series, short_series = run_virtually(lambda: rounds_for(500, 20))
+
+    assert 100 <= long_series <= 125
+    assert short_series == 20
 
 
 async def test_a_patch_replaces_its_fields_and_keeps_a_change_made_since_the_plan() -> None:
