@@ -31,23 +31,34 @@ class Ticket:
         self.is_batch = is_batch
         self.reads: set[ReadKey] = set()
         """Of all runs, so that each wait protects more of what the next run reads."""
+        self._read_kinds: set[str] = set()
         self._view = view
         self._changes: Sequence[pb.StoreChange] = ()
-        self._writes: set[ReadKey] | None = None
+        self._writes: dict[str, set[ReadKey]] = {}
+        """By kind of object."""
         self._moved: asyncio.Event | None = None
 
     def set_changes(self, changes: Sequence[pb.StoreChange]) -> None:
-        self._changes, self._writes = changes, None
+        """Records the changes of a run, once `reads` has all that it has read."""
+        self._changes, self._writes = changes, {}
+        self._read_kinds = {key[0] for key in self.reads}
 
     def invalidates(self, reader: Ticket) -> bool:
         """Whether this transaction changes something that `reader` has read, unless both are batches."""
         if self.is_batch and reader.is_batch:
             return False
-        if self._writes is None:
-            # Only on demand: most transactions are never compared, and a task has many index keys.
-            values = (unwrap(change.object) for change in self._changes)
-            self._writes = {key for value in values for key in self._view.table_for(value).read_keys(value)}
-        return not self._writes.isdisjoint(reader.reads)
+        return any(not self._writes_of(kind).isdisjoint(reader.reads) for kind in reader._read_kinds)
+
+    def _writes_of(self, kind: str) -> set[ReadKey]:
+        """Returns the keys of the reads that this transaction's changes of one kind of object invalidate."""
+        if kind not in self._writes:
+            # Only on demand: most changes are never compared, and a task has many index keys.
+            table = self._view.table_of_kind(kind)
+            objects = (
+                change.object for change in self._changes if change.object.WhichOneof("object") == kind
+            )
+            self._writes[kind] = {key for wrapped in objects for key in table.read_keys(unwrap(wrapped))}
+        return self._writes[kind]
 
     async def moved(self) -> None:
         """Waits until the transaction is proposed, has an unknown outcome, or leaves the queue."""

@@ -131,6 +131,12 @@ class Table(Generic[T]):
             self.reads.add((self.kind, index, key))
         return [self._by_id[i] for i in self._by_key[index].get(key, ())]
 
+    def find_ids(self, index: str, key: object) -> list[str]:
+        """Returns the ids of what `find` returns, which is quicker than reading them from the objects."""
+        if self.reads is not None:
+            self.reads.add((self.kind, index, key))
+        return list(self._by_key[index].get(key, ()))
+
     def count(self, index: str, key: object) -> int:
         if self.reads is not None:
             self.reads.add((self.kind, index, key))

@@ -282,7 +282,7 @@ def _plan_room(view: Tables, network_id: str, now: datetime, plan: ReconcilePlan
         return
     for service_id in service_ids:
         edits = _plan_service(view, service_id, now, plan)
-        yield from edits or [None]
+        yield from (*edits, None)
         free_count -= len(edits)
         if free_count <= 0:
             # Not every edit takes one of these addresses.

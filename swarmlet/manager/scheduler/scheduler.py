@@ -110,11 +110,10 @@ class Scheduler:
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         """Plans to assign every pending task to a node, or to store why the task has to wait."""
         plan = ReconcilePlan()
-        waiting = [
-            task
-            for task in view.tasks.find("state", pb.TASK_STATE_PENDING)
-            if task.id not in self._unplaceable.get(task.service_id, ()) and is_desired_up(task)
-        ]
+        unplaceable_ids = set[str]().union(*self._unplaceable.values())
+        pending_ids = view.tasks.find_ids("state", pb.TASK_STATE_PENDING)
+        tasks = (view.tasks.get(task_id) for task_id in pending_ids if task_id not in unplaceable_ids)
+        waiting = [task for task in tasks if task is not None and is_desired_up(task)]
         self._first_plan_at = self._first_plan_at or now
         if self._expects_reports and not is_over(self._first_plan_at + FIRST_REPORTS, FIRST_REPORTS, now):
             waiting = [task for task in waiting if not _awaits_reports(view, task, plan, now)]

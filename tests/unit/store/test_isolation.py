@@ -20,6 +20,7 @@ READS = {
     "get": lambda view: view.tasks.get("task"),
     "by_id_prefix": lambda view: view.tasks.by_id_prefix("ta"),
     "find": lambda view: view.tasks.find("node", "one"),
+    "find_ids": lambda view: view.tasks.find_ids("node", "one"),
     "count": lambda view: view.tasks.count("node", "two"),
     "has": lambda view: view.tasks.has("node", "two", "task"),
     "index_keys": lambda view: view.tasks.index_keys("node"),
