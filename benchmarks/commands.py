@@ -44,6 +44,7 @@ IMAGE = "example.invalid/none:1"
 NOWHERE = "node.labels.nowhere==true"
 SIZES = (1, 10)
 QUIET_SECONDS = 0.25
+PING_SECONDS = 0.01
 TIMEOUT_SECONDS = 180
 
 _DEPLOY = "stack deploy --detach=true --resolve-image never -c {} shop"
@@ -81,6 +82,7 @@ DAEMON_RATIO_MAX = {
 }
 """The targets at the larger size, as multiples of the time of Docker's daemon."""
 GROWTH_MAX = 12
+WAIT_MS_MAX = 50
 
 
 class Cost(NamedTuple):
@@ -167,6 +169,8 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
             for _ in range(options.rounds):
                 async for name, system, cost in _round(directory, daemons):
                     samples[name, system, size].append(cost)
+            if size == SIZES[-1]:
+                await _report_longest_ping(report, directory, ours)
             for system, daemon in daemons.items():
                 samples["a restart", system, size].append(await daemon.cost_of_restart())
     _report(report, {key: Cost(*map(statistics.median, zip(*c, strict=True))) for key, c in samples.items()})
@@ -189,6 +193,22 @@ async def _round(directory: Path, daemons: dict[str, Daemon]) -> AsyncIterator[t
     )
     yield "the dashboard's first view", OURS, await ours.cost_of(partial(_open_dashboard, token))
     yield "a scrape of metrics", OURS, await ours.cost_of(_scrape)
+
+
+async def _report_longest_ping(report: Report, directory: Path, daemon: Daemon) -> None:
+    """Repeats the commands while a client pings, which shows for how long they hold the event loop."""
+    waits: list[tuple[float, str]] = []
+    for name, words in (COMMANDS | OWN_COMMANDS).items():
+        command = asyncio.create_task(_run(directory, daemon, PROGRAM, words))
+        while not command.done():
+            began = monotonic()
+            await call(daemon.socket, "/version")
+            waits.append((1000 * (monotonic() - began), name))
+            await asyncio.wait([command], timeout=PING_SECONDS)
+        command.result()
+        await daemon.until_quiet()
+    wait_ms, name = max(waits)
+    report.figure(f"the longest wait of another client, in {name}, ms", wait_ms, at_most=WAIT_MS_MAX)
 
 
 async def _run(directory: Path, daemon: Daemon, program: str, words: str) -> str:
