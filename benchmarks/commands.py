@@ -188,27 +188,39 @@ async def _round(directory: Path, daemons: dict[str, Daemon]) -> AsyncIterator[t
         await _run(
             directory, daemon, program, "network prune --force --filter label=com.docker.stack.namespace"
         )
-    token = await _run(
-        directory, ours, PROGRAM, f"dashboard token create --role viewer {os.urandom(4).hex()}"
-    )
+    token = await _new_token(directory, ours)
     yield "the dashboard's first view", OURS, await ours.cost_of(partial(_open_dashboard, token))
     yield "a scrape of metrics", OURS, await ours.cost_of(_scrape)
 
 
 async def _report_longest_ping(report: Report, directory: Path, daemon: Daemon) -> None:
     """Repeats the commands while a client pings, which shows for how long they hold the event loop."""
-    waits: list[tuple[float, str]] = []
-    for name, words in (COMMANDS | OWN_COMMANDS).items():
-        command = asyncio.create_task(_run(directory, daemon, PROGRAM, words))
-        while not command.done():
-            began = monotonic()
-            await call(daemon.socket, "/version")
-            waits.append((1000 * (monotonic() - began), name))
-            await asyncio.wait([command], timeout=PING_SECONDS)
-        command.result()
-        await daemon.until_quiet()
-    wait_ms, name = max(waits)
-    report.figure(f"the longest wait of another client, in {name}, ms", wait_ms, at_most=WAIT_MS_MAX)
+    acts: dict[str, Callable[[], Awaitable[object]]] = {
+        name: partial(_run, directory, daemon, PROGRAM, words)
+        for name, words in (COMMANDS | OWN_COMMANDS).items()
+    }
+    acts["a scrape of metrics"] = _scrape
+    acts["the dashboard's first view"] = partial(_open_dashboard, await _new_token(directory, daemon))
+    waits_ms: defaultdict[str, float] = defaultdict(float)
+    async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(daemon.socket))) as session:
+        for name, act in acts.items():
+            running = asyncio.ensure_future(act())
+            while not running.done():
+                began = monotonic()
+                async with session.get("http://localhost/_ping", raise_for_status=True) as response:
+                    await response.read()
+                waits_ms[name] = max(waits_ms[name], 1000 * (monotonic() - began))
+                await asyncio.wait([running], timeout=PING_SECONDS)
+            running.result()
+            await daemon.until_quiet()
+    for name in sorted(waits_ms, key=waits_ms.__getitem__, reverse=True)[:5]:
+        report.figure(f"{name}: the longest wait of another client, ms", waits_ms[name], at_most=WAIT_MS_MAX)
+
+
+async def _new_token(directory: Path, daemon: Daemon) -> str:
+    return await _run(
+        directory, daemon, PROGRAM, f"dashboard token create --role viewer {os.urandom(4).hex()}"
+    )
 
 
 async def _run(directory: Path, daemon: Daemon, program: str, words: str) -> str:
