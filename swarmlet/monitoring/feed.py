@@ -39,8 +39,9 @@ POLL_SECONDS: Final = 1.0
 """The pause between looks at the group of managers, and at problems that only show after a while."""
 _RETRY_SECONDS: Final = 1.0
 _LINGER_SECONDS: Final = 10.0
-EVENTS_AT_ONCE: Final = 150
-"""Events handled before other work gets a turn on the event loop: some 10 ms."""
+EVENTS_AT_ONCE: Final = 25
+SERVICES_AT_ONCE: Final = 10
+"""How many are handled before other work gets a turn on the event loop: some 3 ms."""
 PACKED_FROM_BYTES: Final = 16 * 1024
 
 EVERYTHING: Final = pb.WatchRequest(kinds=(*ROWS, "cluster", "work"))
@@ -156,14 +157,16 @@ class Feed(SharedPoller):
             await self._changed.wait()
             await asyncio.sleep(COMBINED_SECONDS)
             self._changed.clear()
+            view_model, now, cpu_before = self._view_model, time.monotonic(), time.thread_time()
             if self._is_loading:
                 # A part of the cluster would show problems that are none, and miss others.
                 continue
-            now, cpu_before = time.monotonic(), time.thread_time()
-            is_complete = now - last_full_check >= POLL_SECONDS
-            if is_complete:
+            if now - last_full_check >= POLL_SECONDS or not self._era:
                 last_full_check = now
-            message = self._view_model.changes(time.time(), is_complete=is_complete or not self._era)
+                await evaluate_in_slices(view_model, time.time())
+                if view_model is not self._view_model:
+                    continue
+            message = view_model.changes(time.time())
             if not self._era:
                 # The first frame of a new era: every reader needs a snapshot.
                 self._era, self._number = f"{random.getrandbits(48):x}", 0
@@ -187,6 +190,13 @@ async def apply_in_slices(view_model: ViewModel, response: pb.WatchResponse) -> 
     for start in range(0, len(response.events), EVENTS_AT_ONCE):
         view_model.apply(response.events[start : start + EVENTS_AT_ONCE])
         await asyncio.sleep(0)
+
+
+async def evaluate_in_slices(view_model: ViewModel, now: float) -> None:
+    """Evaluates all services, and lets other work run in between."""
+    for number, _ in enumerate(view_model.evaluate(now), start=1):
+        if number % SERVICES_AT_ONCE == 0:
+            await asyncio.sleep(0)
 
 
 def packed(text: str) -> Frame:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from contextlib import aclosing
 from typing import TYPE_CHECKING
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.control.interface import CallOptions
-from swarmlet.monitoring.feed import EVERYTHING, apply_in_slices
+from swarmlet.monitoring.feed import EVERYTHING, apply_in_slices, evaluate_in_slices
 from swarmlet.monitoring.problems.detection import Problem
 from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.quorum_status import STALE, read_quorum_status
@@ -18,8 +17,6 @@ from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 
 if TYPE_CHECKING:
     from swarmlet.control.serving.frontend import Node
-
-SERVICES_AT_A_TIME = 50
 
 
 async def report(
@@ -38,9 +35,8 @@ async def report(
         view_model, is_current = await _read(node, STALE), False
     view_model.set_quorum_status(await read_quorum_status(node, NO_STANDING))
     now = time.time()
-    for number, _ in enumerate(view_model.evaluate(now), start=1):
-        if number % SERVICES_AT_A_TIME == 0:
-            await asyncio.sleep(0)
+    await evaluate_in_slices(view_model, now)
+    view_model.find_problems(now)
     complete = problems, under_way = view_model.problems, view_model.under_way(now)
     if request.groups_alike:
         problems, under_way = grouped(problems), view_model.grouped_under_way(now)

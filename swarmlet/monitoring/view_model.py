@@ -73,7 +73,7 @@ class ViewModel:
     """
 
     def __init__(self, standing: Row = NO_STANDING, *, is_shown: bool = True) -> None:
-        """Without `is_shown`, no JSON is made: it is read only once, after `evaluate`."""
+        """Without `is_shown`, no JSON is made: it is read only once, after `find_problems`."""
         self._is_shown = is_shown
         self._rows: dict[str, dict[str, Row]] = {kind: {} for kind in ROWS}
         self._texts: dict[str, dict[str, str]] = {kind: {} for kind in ROWS}
@@ -81,6 +81,8 @@ class ViewModel:
         self._health: dict[str, Health] = {}
         self._changed: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
+        self._unevaluated_ids: set[str] = set()
+        """The services that have changed, or whose tasks have, since they were evaluated."""
         self._service_problems: dict[str, Problem] = {}
         self._build_problems: dict[str, Problem | None] = {}
         self._backups = BackupProblems()
@@ -131,12 +133,18 @@ class ViewModel:
         """Stores an object's row, and marks it as changed if it is. A task also marks its service."""
         if kind == "task":
             self._tasks_of[row.get("service", "")][row["id"]] = row
-            self._changed["service"].add(row.get("service", ""))
+            self._mark_service(row.get("service", ""))
         self._rows[kind][row["id"]] = row
         self._gone[kind].discard(row["id"])
         # A service's JSON includes its health, so `changes` writes it.
-        if kind == "service" or (self._is_shown and self._cache_json(kind, row)):
+        if kind == "service":
+            self._mark_service(row["id"])
+        elif self._is_shown and self._cache_json(kind, row):
             self._changed[kind].add(row["id"])
+
+    def _mark_service(self, service_id: str) -> None:
+        self._changed["service"].add(service_id)
+        self._unevaluated_ids.add(service_id)
 
     def _cache_json(self, kind: str, row: Row) -> bool:
         """Caches the row's JSON, and returns whether that has changed."""
@@ -163,28 +171,34 @@ class ViewModel:
             self._tasks_of[service_id].pop(object_id, None)
             if not self._tasks_of[service_id]:
                 del self._tasks_of[service_id]
-            self._changed["service"].add(service_id)
+            self._mark_service(service_id)
 
     def evaluate(self, now: float) -> Iterator[None]:
-        """Finds the problems of all objects, and yields after each service."""
-        moved = move_ends(self._rows["volume_claim"].values())
-        holders = claim_holders(self._rows["volume_claim"].values())
-        for service in self._rows["service"].values():
-            self._evaluate_service(service, now, moved, holders)
-            yield
-        self.problems = self._all_problems(now)
+        """Evaluates all services, since some problems only show after a while. Yields after each."""
+        yield from self._evaluate_services(list(self._rows["service"]), now)
         self._spread_notes = self._bunching.notes(self._rollouts.slots, now)
 
-    def changes(self, now: float, *, is_complete: bool = False) -> str:
-        """The changes since the last call, as JSON; empty if there are none.
+    def find_problems(self, now: float) -> None:
+        """Evaluates the services that have changed, and updates `problems`."""
+        service_ids, self._unevaluated_ids = self._unevaluated_ids, set()
+        for _ in self._evaluate_services(service_ids, now):
+            pass
+        self.problems = self._all_problems(now)
 
-        `is_complete` checks every service again: some problems only show after a while.
-        """
-        services = self._rows["service"]
+    def _evaluate_services(self, service_ids: Iterable[str], now: float) -> Iterator[None]:
+        """Yields after each service. Events may be applied in between."""
         moved = move_ends(self._rows["volume_claim"].values())
         holders = claim_holders(self._rows["volume_claim"].values())
-        for service_id in services if is_complete else self._changed["service"] & services.keys():
-            self._evaluate_service(services[service_id], now, moved, holders)
+        for service_id in service_ids:
+            if service := self._rows["service"].get(service_id):
+                self._evaluate_service(service, now, moved, holders)
+                self._unevaluated_ids.discard(service_id)
+                yield
+
+    def changes(self, now: float) -> str:
+        """The changes since the last call, as JSON; empty if there are none."""
+        self.find_problems(now)
+        services = self._rows["service"]
         for service_id in self._changed["service"] & services.keys():
             self._evaluate_rollout(services[service_id])
         rows: list[str] = []
@@ -204,13 +218,10 @@ class ViewModel:
         if self._is_standing_new:
             parts.append(f'"standing":{dumps(self.standing)}')
             self._is_standing_new = False
-        self.problems = self._all_problems(now)
         problems_json = dumps([problem.row() for problem in grouped(self.problems)])
         if problems_json != self._problems:
             self._problems = problems_json
             parts.append(f'"problems":{problems_json}')
-        if is_complete:
-            self._spread_notes = self._bunching.notes(self._rollouts.slots, now)
         under_way = grouped_lines(self._activities(now))
         summary = dumps({"down": self.down_services(), "underWay": under_way, "notes": self._spread_notes})
         if summary != self._summary:

@@ -129,6 +129,22 @@ async def test_the_first_frame_has_the_whole_cluster(monkeypatch) -> None:
         await source.stop()
 
 
+def test_a_service_may_change_or_go_while_all_are_evaluated() -> None:
+    services = web, _, gone = [a_service(name, replicas=1) for name in ("web", "api", "gone")]
+    view_model = ViewModel()
+    view_model.apply(pb.WatchEvent(object=wrap(service)) for service in services)
+    steps = view_model.evaluate(NOW.timestamp())
+    next(steps)
+
+    task = a_task(web, 1, pb.TASK_STATE_RUNNING, node_id="one")
+    view_model.apply([pb.WatchEvent(object=wrap(task))])
+    view_model.apply([pb.WatchEvent(object=wrap(gone), kind=pb.CHANGE_KIND_DELETE)])
+    assert len(list(steps)) == 1
+    view_model.changes(NOW.timestamp())
+
+    assert (view_model.totals().services, view_model.totals().running_tasks) == (2, 1)
+
+
 async def test_a_report_covers_the_whole_cluster_even_if_the_snapshot_arrives_in_parts(monkeypatch) -> None:
     monkeypatch.setattr(watch, "RESPONSE_BYTES_MAX", 1)
     service = a_service("web", replicas=20)

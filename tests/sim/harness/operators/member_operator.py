@@ -183,7 +183,9 @@ class MemberOperator(Operator):
         model.apply(
             pb.WatchEvent(object={kind: stored}) for kind, table in tables.items() for stored in table
         )
-        model.changes(EPOCH.timestamp() + self.world.time(), is_complete=True)
+        now = EPOCH.timestamp() + self.world.time()
+        list(model.evaluate(now))
+        model.changes(now)
         return model
 
     def problems(self) -> list[Problem]:

@@ -37,7 +37,7 @@ def problems(operator):
     view_model = ViewModel({**NO_STANDING, "leader": "m0"})
     objects = (*view.nodes, *view.services, *view.tasks, *view.volume_claims)
     view_model.apply(pb.WatchEvent(object=wrap(each)) for each in objects)
-    view_model.changes(max(task.created_at.seconds for task in view.tasks) + 60, is_complete=True)
+    view_model.changes(max(task.created_at.seconds for task in view.tasks) + 60)
     return view_model.problems
 
 

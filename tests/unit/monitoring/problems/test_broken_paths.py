@@ -25,7 +25,7 @@ def listed(*reports, names="abc", down="", port=0, lost_managers="", drained="",
     view_model = ViewModel({**NO_STANDING, "leader": nodes["a"].id, "managers": managers})
     objects = [pb.Cluster(id="cluster", data_path_port=port), *nodes.values()]
     view_model.apply(pb.WatchEvent(object=wrap(each)) for each in objects)
-    view_model.changes(NOW.timestamp(), is_complete=True)
+    view_model.changes(NOW.timestamp())
     return view_model.problems
 
 

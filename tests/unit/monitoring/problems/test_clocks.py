@@ -21,7 +21,7 @@ def node(name, *, offset=0, valid_days=(-1, 89), state=pb.NODE_STATE_READY):
 def problems(*nodes, standing=LED):
     model = ViewModel(standing)
     model.apply(pb.WatchEvent(kind=pb.CHANGE_KIND_CREATE, object={"node": each}) for each in nodes)
-    model.changes(NOW.timestamp(), is_complete=True)
+    model.changes(NOW.timestamp())
     return model.problems
 
 

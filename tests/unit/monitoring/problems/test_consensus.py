@@ -52,6 +52,6 @@ def test_repeated_elections_appear_in_the_swarms_problem_list():
     row = conditions_row(pb.RaftConditions(silent_leader_ids=["a"] * 3))
     view_model = ViewModel({**NO_STANDING, "leader": "a", **row})
 
-    view_model.changes(0.0, is_complete=True)
+    view_model.changes(0.0)
 
     assert [problem.id for problem in view_model.problems] == ["elections"]

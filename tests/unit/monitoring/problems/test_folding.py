@@ -23,7 +23,7 @@ def listed(*objects, lost_managers=()):
     managers = [{"id": each, "reachable": each not in lost_managers} for each in (DOWN.id, UP.id, "third")]
     view_model = ViewModel({**NO_STANDING, "leader": UP.id, "managers": managers})
     view_model.apply(pb.WatchEvent(object=wrap(each)) for each in (DOWN, UP, *objects))
-    view_model.changes(LATER.timestamp(), is_complete=True)
+    view_model.changes(LATER.timestamp())
     return view_model.problems
 
 

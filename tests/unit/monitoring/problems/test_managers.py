@@ -15,7 +15,7 @@ from tests.builders import NOW, a_node
 def shown(*objects, standing=None):
     view_model = ViewModel(standing or {**NO_STANDING, "leader": "one"})
     view_model.apply(pb.WatchEvent(object=wrap(value)) for value in objects)
-    view_model.changes(NOW.timestamp(), is_complete=True)
+    view_model.changes(NOW.timestamp())
     return view_model
 
 

@@ -29,7 +29,7 @@ def listed(*objects, **options):
 def viewed(*objects, minutes=1, **standing):
     view_model = ViewModel({**NO_STANDING, "leader": NODE.id, **standing})
     view_model.apply(pb.WatchEvent(object=wrap(value)) for value in (NODE, *objects))
-    view_model.changes((NOW + timedelta(minutes=minutes)).timestamp(), is_complete=True)
+    view_model.changes((NOW + timedelta(minutes=minutes)).timestamp())
     return view_model
 
 
