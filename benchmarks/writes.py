@@ -220,8 +220,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5, help="turns of every system in every case")
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, such as a release")
     # The clients of all systems, so that less of what is measured is theirs.
-    asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
-    return run("writes", measure, parser)
+    return run("writes", measure, parser, runner=uvloop.run)
 
 
 if __name__ == "__main__":
