@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import product
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
@@ -54,6 +55,21 @@ class Constraint:
         if not self.value:
             is_met = _has_label(node, self.key) and is_met
         return is_met == self.is_equality
+
+    def contradicts(self, other: Constraint) -> bool:
+        """Whether the two exclude each other, as `node.role==worker` and `node.role==manager` do."""
+        if _normal_key(self.key) != _normal_key(other.key) or not (self.is_equality or other.is_equality):
+            return False
+        required, second = (self, other) if self.is_equality else (other, self)
+        if self.key.lower() != "node.ip":
+            return (required.value.casefold() == second.value.casefold()) != second.is_equality
+        try:
+            ours, theirs = (ipaddress.ip_network(rule.value, strict=False) for rule in (required, second))
+        except ValueError:
+            return False
+        if second.is_equality:
+            return not ours.overlaps(theirs)
+        return ours.network_address in theirs and ours.broadcast_address in theirs
 
     def _matches_address(self, address: str) -> bool:
         """Whether the IP address is inside (`==`) or outside (`!=`) the constraint's address or CIDR range.
@@ -102,6 +118,15 @@ def node_matches(expressions: Iterable[str], node: pb.Node) -> bool:
         return False
 
 
+def contradict(expressions: Iterable[str], others: Iterable[str]) -> bool:
+    """Whether one of the constraints contradicts one of the others. False if an expression is invalid."""
+    try:
+        pairs = product(parse_constraints(expressions), parse_constraints(others))
+    except InvalidArgument:
+        return False
+    return any(constraint.contradicts(other) for constraint, other in pairs)
+
+
 def constraint_warnings(expressions: Iterable[str]) -> list[str]:
     """Returns a warning for each constraint with an unknown key, which no node ever satisfies."""
     return [
@@ -119,6 +144,14 @@ def preference_warnings(preferences: Iterable[pb.PlacementPreference]) -> list[s
         for key in keys
         if node_fact(pb.Node(), key) is None
     ]
+
+
+def _normal_key(key: str) -> str:
+    """Returns the key in lower case, except for a label's name."""
+    for prefix in (NODE_LABEL_PREFIX, ENGINE_LABEL_PREFIX):
+        if key.lower().startswith(prefix):
+            return prefix + key[len(prefix) :]
+    return key.lower()
 
 
 def _has_label(node: pb.Node, key: str) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from swarmlet.api import pb
+from swarmlet.rules.nodes.constraints import contradict
 from swarmlet.rules.services.revision import revision_digest
 
 
@@ -62,8 +63,7 @@ def carry_over(before: pb.ServiceSpec, after: pb.ServiceSpec, earlier: pb.Servic
             config = getattr(spec, name)
             config.CopyFrom(update_config_of(earlier, name))
             _merge_fields(old_config, new_config, config)
-    placements = (revision.task_template.placement for revision in (before, after, spec))
-    _merge_fields(*placements, skip="platforms")
+    _merge_placement(*(revision.task_template.placement for revision in (before, after, spec)))
     return spec
 
 
@@ -83,10 +83,22 @@ def _metadata(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     return metadata
 
 
-def _merge_fields(before: Any, after: Any, target: Any, *, skip: str = "") -> None:
+def _merge_placement(before: pb.Placement, after: pb.Placement, target: pb.Placement) -> None:
+    """Applies to `target` the differences between two placements, except for the image's platforms.
+
+    `target` keeps its constraints if a new one contradicts one that only `target` has: a release has removed
+    that one, and a rollback with both would find no node.
+    """
+    added = set(after.constraints) - set(before.constraints)
+    restored = set(target.constraints) - set(before.constraints)
+    skipped = ("platforms", "constraints") if contradict(added, restored) else ("platforms",)
+    _merge_fields(before, after, target, skip=skipped)
+
+
+def _merge_fields(before: Any, after: Any, target: Any, *, skip: tuple[str, ...] = ()) -> None:
     """Applies to `target` the differences between two messages of its type."""
     for field in target.DESCRIPTOR.fields:
-        if field.name != skip:
+        if field.name not in skip:
             _merge_field(field.name, before, after, target)
 
 

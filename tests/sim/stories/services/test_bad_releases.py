@@ -177,6 +177,18 @@ async def test_a_constraint_that_fails_the_update_is_rolled_back_with_it(operato
     assert operator.images() == {"ok:1": 3} and state_of(operator) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
 
 
+@story(on_workers, {"added": "node.hostname==w1"}, {"added": "node.hostname!=w0"})
+async def test_a_rollback_drops_a_constraint_that_contradicts_one_which_it_restores(operator):
+    await create(operator, "--constraint node.hostname==w0")
+    await operator.run(f"{WAITING_UPDATE} --image badstart:2 --constraint-rm node.hostname==w0 web")
+    await operator.run(f"{WAITING_UPDATE} --constraint-add {operator.case['added']} web")
+
+    result = await operator.run("service rollback web")
+
+    assert (result.status, operator.images()) == (0, {"ok:1": 3})
+    assert operator.services()[0].spec.task_template.placement.constraints == ["node.hostname==w0"]
+
+
 @story(on_workers, {"image": "ok:1"}, {"image": "ok:2"})
 async def test_correcting_the_constraint_that_paused_an_update_resumes_it(operator):
     await create(operator)

@@ -69,6 +69,29 @@ def test_ports_that_the_release_has_changed_are_not_carried_over():
     assert carry_over(spec(port=(8080, 3000)), spec(port=(9090, 3000)), earlier) == earlier
 
 
+@pytest.mark.parametrize(
+    ("restored", "added", "is_carried"),
+    [
+        ("node.labels.zone==a", "node.labels.zone==b", False),
+        ("node.labels.zone==a", "node.labels.zone != A", False),
+        ("node.hostname!=w0", "Node.Hostname==w0", False),
+        ("node.labels.zone==a", "node.labels.zone!=b", True),
+        ("node.labels.zone==a", "node.labels.zone == A", True),
+        ("node.labels.zone==a", "node.labels.Zone==b", True),
+        ("node.hostname!=w0", "node.hostname!=w1", True),
+        ("node.ip==10.0.0.0/8", "node.ip==10.1.0.0/16", True),
+        ("node.ip==10.0.0.1", "node.ip==10.0.0.2", False),
+        ("node.ip==10.1.0.0/16", "node.ip!=10.0.0.0/8", False),
+    ],
+)
+def test_a_constraint_is_carried_over_unless_it_contradicts_a_restored_one(restored, added, is_carried):
+    earlier, before, after = (spec(placement={"constraints": rules}) for rules in ([restored], [], [added]))
+
+    constraints = carry_over(before, after, earlier).task_template.placement.constraints
+
+    assert constraints == [restored, *[added] * is_carried]
+
+
 def test_a_fix_of_a_releases_constraint_is_not_carried_over():
     earlier, before, after = (spec(placement={"constraints": [f"node.hostname==w{n}"]}) for n in range(3))
 
