@@ -12,6 +12,7 @@ from tests.sim.harness.runs.shrink import Shrinking
 
 CREATE = ("create", {"tool": "compose", "replicas": 3})
 EXIT = ("end_container", {"exit_code": 0})
+SERVICE_ROLLBACK = ("rollback", {})
 ROLLBACK = ("rollback_stack", {"steps": 1, "force": False})
 
 
@@ -25,6 +26,14 @@ def release(quality, by="file"):
 
 def drain(node):
     return "deactivate_node", {"node": node, "availability": "drain"}
+
+
+def scale(replicas):
+    return "scale", {"replicas": replicas}
+
+
+def toggle_constraint(constraint):
+    return "toggle_constraint", {"constraint": constraint, "by": "hand"}
 
 
 def history_of(*acts):
@@ -138,5 +147,30 @@ def test_a_drain_with_a_budget_of_0_ends_although_a_bad_release_has_held_it_up(s
 def test_the_same_files_begin_a_new_deployment_after_a_rollback_of_two_steps():
     two_steps = ("rollback_stack", {"steps": 2, "force": False})
     acts = history_of(CREATE, release("ok"), release("ok"), two_steps, ("redeploy", {}), ROLLBACK)
+
+    assert play(acts).violations == []
+
+
+@pytest.mark.parametrize(
+    "acts",
+    [
+        [toggle_constraint("node.hostname!=w1")],
+        [SERVICE_ROLLBACK, SERVICE_ROLLBACK, toggle_constraint("node.hostname!=w1")],
+    ],
+    ids=["paused update", "paused rollback"],
+)
+def test_a_rollback_restores_the_constraint_that_a_release_has_removed_and_keeps_a_later_one(acts):
+    constrain = toggle_constraint("node.labels.zone==a")
+
+    assert play(history_of(CREATE, constrain, release("reject"), *acts, SERVICE_ROLLBACK)).violations == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "change"),
+    [([], ("restart", {})), ([], release("ok", "hand")), (["one_shot"], release("ok", "hand"))],
+    ids=["restart", "release", "one-shot"],
+)
+def test_a_rollback_of_a_release_to_a_stopped_service_keeps_the_scaling_that_has_started_it(settings, change):
+    acts = history_of(*map(choose, settings), CREATE, scale(0), change, scale(2), SERVICE_ROLLBACK)
 
     assert play(acts).violations == []

@@ -211,6 +211,7 @@ class HistoryOperator(Operator):
             settings,
             pb.UpdateState.Name(service.update_status.state).removeprefix("UPDATE_STATE_").lower(),
             self._view.history.revisions_of(service.id)[-1].number,
+            service.spec.task_template.force_update,
             containers,
             [container for container in own if container.task.one_off],
             [container for container in containers if container.exit_code is None],

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from tests.sim.harness.histories.records import Record, Service
 from tests.sim.harness.histories.settings import MIGRATION, Settings
 
-_KEPT_FIELDS = ("replicas", "label", "constraints", "has_port", "secret")
+_KEPT_FIELDS = ("replicas", "label", "has_port", "secret")
 
 
 @dataclass
@@ -16,6 +16,12 @@ class ServicePast:
     """The newest settings that have been rolled out and have run, or else the first."""
     settled: Settings
     """The newest settings that have been rolled out, even to 0 replicas, or else the first."""
+    good_restarts: int = 0
+    """How often the service had been restarted when `good` last ran."""
+    started_release: object = None
+    """The release that the service had when it last had replicas."""
+    good_constraints: set[tuple[str, ...]] = field(default_factory=set)
+    """Those that `good` may have after the changes during an unfinished release; empty without changes."""
     previous: list[Settings] = field(default_factory=list)
     """Where `service rollback` may go. There are several where the manual leaves a choice."""
     revisions: dict[int, Settings] = field(default_factory=dict)
@@ -37,11 +43,28 @@ class ServicePast:
         later = history[history.index(restored) + 1 :]
         return [restored] if any(replace(target, replicas=0) in later for target in targets) else []
 
-    def origins(self, service: Service) -> list[Settings]:
+    def origins(self, service: Service, good: list[Settings] | None = None) -> list[Settings]:
         """Returns where a rollback of the next change goes: it skips what has never been rolled out."""
-        if service.is_settled or service.state.startswith("rollback"):
-            return [service.settings, self.good]
-        return [self.good]
+        is_rolled_out = service.is_settled or service.state.startswith("rollback")
+        return [service.settings] * is_rolled_out + (good or [self.good])
+
+    def fallbacks(self) -> list[Settings]:
+        """Returns where `service rollback` takes an unfinished release."""
+        return [replace(self.good, constraints=rules) for rules in sorted(self.good_constraints)] or [
+            self.good
+        ]
+
+    def has_unproven_release(self, service: Service) -> bool:
+        return service.release != (self.good.release, self.good_restarts)
+
+    def keep_constraints(self, old: Settings, new: Settings) -> None:
+        """Gives the good revision the rules that were added and removed, unless one replaces the release's."""
+        added, removed = {*new.constraints} - {*old.constraints}, {*old.constraints} - {*new.constraints}
+        self.good_constraints = {
+            tuple(sorted({*rules, *added} - removed)) if removed <= {*rules} else rules
+            for rules in self.good_constraints or {self.good.constraints}
+        }
+        self.kept |= {("constraints", rules) for rules in self.good_constraints}
 
 
 class Past:
@@ -87,8 +110,16 @@ class Past:
                 container.image == service.settings.image for container in service.containers
             )
             is_proven = has_passed or service.serving or service.settings.release == past.good.release
-            if service.is_settled and (is_proven or service.settings.is_job):
-                past.good = service.settings
+            if service.is_settled and (is_proven or (service.settings.is_job and not service.is_stopped)):
+                past.good, past.good_constraints = service.settings, set()
+                if not service.is_stopped:
+                    past.good_restarts = service.restarts
+            if not service.is_stopped:
+                past.started_release = service.release
+            if past.good_constraints and not service.is_settled and _may_lack_node(record, service):
+                # A rollback drops the new rules if a task has found no node.
+                past.good_constraints.add(past.good.constraints)
+                past.previous += past.fallbacks()
             # A canary that crashes late is rolled back after its deployment has ended.
             deployed = record.at_exit.services[key] if record.has_succeeded else service
             if record.kind == "deploy" and deployed.settings in record.aims.get(key, ()):
@@ -126,7 +157,18 @@ class Past:
             past.restored = new.settings if record.is_rollback else None
             if record.steps > 1:
                 self._files = {}
-        origins = past.origins(old) + [old.settings] * record.is_rollback
+        amends_release = (
+            past.has_unproven_release(old) and old.release == new.release and not record.is_rollback
+        )
+        if amends_release and old.settings.constraints != new.settings.constraints:
+            past.keep_constraints(old.settings, new.settings)
+            past.previous = []
+        origins = past.origins(old, past.fallbacks()) + [old.settings] * record.is_rollback
+        is_untried = old.is_settled and old.is_stopped and old.release != past.started_release
+        if amends_release and is_untried and not new.is_stopped:
+            # The update of a stopped service begins when it is started, so a rollback keeps that scaling.
+            started = [replace(good, replicas=new.settings.replicas) for good in past.fallbacks()]
+            origins = started + origins * _may_lack_node(record, new)
         only_starts = replace(old.settings, replicas=new.settings.replicas) == new.settings
         if record.kind == "deploy" and past.stopped_replicas and not only_starts:
             origins = [replace(origin, replicas=new.settings.replicas) for origin in origins]
@@ -135,7 +177,7 @@ class Past:
             past.previous += origins
         else:
             past.previous = origins
-        if not old.is_settled or old.settings != past.good:
+        if not old.is_settled or old.settings != past.good or past.has_unproven_release(old):
             values = {name: getattr(new.settings, name) for name in _KEPT_FIELDS}
             past.kept |= {
                 (name, value) for name, value in values.items() if value != getattr(old.settings, name)
@@ -168,3 +210,7 @@ class Past:
             self.deployments.append({})
             self._files = files
         self.deployments[-1] = changed | self.deployments[-1]
+
+
+def _may_lack_node(record: Record, service: Service) -> bool:
+    return not (record.before.has_room(service.settings) and record.after.has_room(service.settings))

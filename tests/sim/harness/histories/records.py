@@ -20,6 +20,8 @@ class Service:
     state: str
     """`UpdateStatus.State`, or "none"."""
     revision: int
+    restarts: int
+    """`ForceUpdate`, which `service restart` raises."""
     containers: list[Container]
     """All that have started so far, oldest first, without the steps of `pre_start`."""
     steps: list[Container]
@@ -31,6 +33,16 @@ class Service:
     @property
     def serving(self) -> list[Container]:
         return [container for container in self.running if is_good(container.image)]
+
+    @property
+    def release(self) -> object:
+        """What its tasks run. A restart is a release too."""
+        return self.settings.release, self.restarts
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether it has 0 replicas, and gets updates, which a job does not."""
+        return not (self.settings.replicas or self.settings.has("global", "job", "global_job", "cron"))
 
     @property
     def is_settled(self) -> bool:
