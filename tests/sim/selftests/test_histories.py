@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.sim.harness.operators import operator_mutants as mutants
@@ -141,7 +143,9 @@ def test_a_drain_with_a_budget_of_0_ends_although_a_bad_release_has_held_it_up(s
     outcome = play(history_of(*choices, create, drain_meanwhile, *acts, ("wait", {})))
 
     assert outcome.violations == []
-    assert f"{node} stops web." in "\n".join(outcome.history).partition("--availability drain")[2]
+    before, _, after = "\n".join(outcome.history).partition("--availability drain")
+    first_container = re.findall(rf"{node} starts (web\S+ \(\w+\))", before)[0]
+    assert f"{node} stops {first_container}" in after
 
 
 def test_the_same_files_begin_a_new_deployment_after_a_rollback_of_two_steps():
@@ -172,5 +176,13 @@ def test_a_rollback_restores_the_constraint_that_a_release_has_removed_and_keeps
 )
 def test_a_rollback_of_a_release_to_a_stopped_service_keeps_the_scaling_that_has_started_it(settings, change):
     acts = history_of(*map(choose, settings), CREATE, scale(0), change, scale(2), SERVICE_ROLLBACK)
+
+    assert play(acts).violations == []
+
+
+def test_a_rollback_restores_the_dependencies_of_a_release_that_was_made_by_hand():
+    remove_dependency = ("toggle_dependency", {"quality": "ok"})
+    releases = (release("ok", "hand"), remove_dependency)
+    acts = history_of(choose("dependency"), CREATE, *releases, SERVICE_ROLLBACK, ("down", {"key": "api"}))
 
     assert play(acts).violations == []

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from tests.sim.harness.histories.containers import Container
 from tests.sim.harness.histories.exemptions import Exempt
 from tests.sim.harness.histories.operator import WAIT_SECONDS
 from tests.sim.harness.histories.records import Record, Service, Snapshot
@@ -21,6 +22,8 @@ NO_NODE_SECONDS = 30
 """How long an update looks for a node before it fails. The wait for its rollback begins then."""
 IDLE_SECONDS = 25
 """Longer than a command watches tasks that run, and then their published ports."""
+DAEMON_SECONDS = 30
+"""How long a command waits for its daemon without `--timeout`."""
 START_SECONDS = 2
 """Longer than a command takes to read the tasks, and a failing container to start."""
 Verdicts = Iterator[tuple[bool, str]]
@@ -270,18 +273,20 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
 
 
 def _replaces_lone_canaries(record: Record, key: str, old: Service) -> bool:
-    """Whether the act is a release or a rollback during a hold or pause in which only new tasks can serve.
-
-    Both replace those tasks first, and leave the other replicas as they are, even broken ones.
-    """
-    if not (old.state == "held" or old.is_paused) or is_good(record.good[key].image):
+    """Whether the act starts with the new tasks of a hold or pause, although only those can serve."""
+    good = record.good[key]
+    if not (old.state == "held" or old.is_paused) or is_good(good.image):
         return False
     aims = record.aims.get(key, ())
-    return record.is_rollback or any(
-        record.kind == "restart"
-        or (aim.release, aim.constraints) != (old.settings.release, old.settings.constraints)
-        for aim in aims
+    # A broken replica looks like one that works for as long as its container runs.
+    seems_to_work = any(container.image == good.image for container in old.running)
+    if record.is_rollback:
+        # The other replicas need no change if the rollback returns to their revision.
+        return seems_to_work or any(aim.release == good.release for aim in aims)
+    is_release = record.kind == "restart" or any(
+        (aim.release, aim.constraints) != (old.settings.release, old.settings.constraints) for aim in aims
     )
+    return bool(aims) and is_release and (old.state == "held" or seems_to_work)
 
 
 def _planned_stops(record: Record, key: str, old: Service) -> int:
@@ -567,13 +572,13 @@ def command_ends_within_its_timeout(record: Record) -> Verdicts:
 def command_ends_when_nothing_can_still_happen(record: Record) -> Verdicts:
     """It may wait for a node, for a budget, for the delay between two batches, and for its own daemon."""
     now = record.at_exit
-    if record.exempts(Exempt.DISTURBED, record.status and now.lost - record.before.lost):
-        return
     services = [now.services[key] for key in record.aims if key in now.services]
     if services and not any(_may_wait(record, now, service) for service in services):
         has_delay = any(service.settings.has("delay", "rollback_delay") for service in services)
         seconds = min(now.time - record.before.time, *(service.idle_seconds for service in services))
-        yield seconds <= IDLE_SECONDS + UPDATE_DELAY_SECONDS * has_delay, f"{seconds:.0f} s for nothing"
+        has_lost_daemon = record.exempts(Exempt.LOST_DAEMON, record.host in now.lost)
+        limit = IDLE_SECONDS + UPDATE_DELAY_SECONDS * has_delay + DAEMON_SECONDS * has_lost_daemon
+        yield seconds <= limit, f"{seconds:.0f} s for nothing"
 
 
 @awaited
@@ -644,5 +649,15 @@ def scheduled_job_runs_only_when_it_is_due(record: Record) -> Verdicts:
             second = container.task.created_at.seconds % 60
             earlier = (other for other in new.containers if other.started_at < container.started_at - 1)
             goes_on = any(other.ended_at > container.started_at - 3 for other in earlier)
-            goes_on = goes_on or container.task.restarts > 0
+            goes_on = goes_on or _is_retry(container, old)
             yield second < 3 or goes_on, f"{key}: {container} was created {second} s after it was due"
+
+
+def _is_retry(container: Container, old: Service) -> bool:
+    """Whether it repeats a failed attempt of the run that was unfinished before the act."""
+    iteration = container.task.job_iteration.index
+    has_completed = any(
+        run.has_completed and (run.slot, run.task.job_iteration.index) == (container.slot, iteration)
+        for run in old.containers
+    )
+    return container.task.restarts > 0 and iteration == old.job_iteration and not has_completed

@@ -13,6 +13,7 @@ class Exempt(Enum):
     OUTAGE = "No container can start, whatever its image."
     NO_ROOM = "The allowed nodes cannot hold all replicas, so a task waits for a node."
     LOST_NODE = "A lost node may still run a migration, or the replica whose hostname a successor needs."
+    LOST_DAEMON = "The node on which the command runs is lost, and the command waits for its daemon."
     NO_LEADER = "Only a leader tells the nodes of a new replica."
     PAUSED_NODE = "A paused node keeps its containers, and a global service cannot replace them."
     PORT_TAKEN = "A program or another service has the published port."

@@ -125,7 +125,7 @@ class HistoryOperator(Operator):
             record.status = await self.run(
                 f"stack wait {timeout} {STACK}" if is_whole else f"service wait {timeout} {names}"
             )
-        record.at_exit = self.look()
+        record.at_exit, record.host = self.look(), self._last_host
         self.has_failed = bool(record.status)
 
     async def change(self, by: str, key: str, **changes: Any) -> None:

@@ -58,7 +58,7 @@ class ServicePast:
         return service.release != (self.good.release, self.good_restarts)
 
     def keep_constraints(self, old: Settings, new: Settings) -> None:
-        """Gives the good revision the rules that were added and removed, unless one replaces the release's."""
+        """Adds and removes the same rules in the good revision, unless one replaces the release's."""
         added, removed = {*new.constraints} - {*old.constraints}, {*old.constraints} - {*new.constraints}
         self.good_constraints = {
             tuple(sorted({*rules, *added} - removed)) if removed <= {*rules} else rules
@@ -92,8 +92,9 @@ class Past:
                     # `service rollback` undoes the deployment's own rollback, if there was one.
                     past = self.services[key]
                     past.previous += record.aims[key]
-                    # It keeps the replicas, also where that rollback has scaled a failed one-shot to 0.
-                    past.previous += [replace(aim, replicas=new.settings.replicas) for aim in past.previous]
+                    if new.settings.is_job and old.settings.replicas and not new.settings.replicas:
+                        # That rollback has scaled failed work to 0, during its unfinished update.
+                        past.previous += [replace(good, replicas=0) for good in past.fallbacks()]
         if MIGRATION in self.services.keys() - record.after.services.keys():
             self.deployments = [changes for changes in self.deployments if changes.keys() != {MIGRATION}]
         for key in self.services.keys() - record.after.services.keys():
@@ -123,9 +124,10 @@ class Past:
             # A canary that crashes late is rolled back after its deployment has ended.
             deployed = record.at_exit.services[key] if record.has_succeeded else service
             if record.kind == "deploy" and deployed.settings in record.aims.get(key, ()):
-                past.needs = past.needs_by_release[deployed.settings.release] = record.needs[key]
+                past.needs = record.needs[key]
             elif record.is_rollback and key in record.aims:
                 past.needs = past.needs_by_release.get(service.settings.release, past.needs)
+            past.needs_by_release[service.settings.release] = past.needs
             if service.settings.replicas:
                 past.stopped_replicas = 0
 

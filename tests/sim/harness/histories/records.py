@@ -139,6 +139,8 @@ class Record:
     """False for a rollback if none of the manual's reasons for a refusal can apply."""
     is_partial: bool = False
     """Whether a deployment names only some services of its files."""
+    host: str = ""
+    """The node on which the command has run."""
     status: int = 0
     overtaken_status: int | None = None
     """That of a command which was waiting for the release that this act has replaced."""

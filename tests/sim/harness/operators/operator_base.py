@@ -27,6 +27,7 @@ class Operator:
         self._rng = rng
         self._faults: list[asyncio.TimerHandle] = []
         self._faults_end = 0.0
+        self._last_host = ""
         self.story: list[str] = []
         self._enter(world)
 
@@ -57,6 +58,7 @@ class Operator:
     async def _run(self, *words: str) -> Result:
         world = self.world
         host = self._rng.choice([manager.address for manager in world.managers()] or world.manager_names)
+        self._last_host = host
         self._tell(f"{self._view.hostname(host)}$ swarmlet {' '.join(words)}")
         try:
             result = await asyncio.wait_for(self._terminal.run(host, words), COMMAND_TIMEOUT_SECONDS)
