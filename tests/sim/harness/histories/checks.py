@@ -660,4 +660,6 @@ def _is_retry(container: Container, old: Service) -> bool:
         run.has_completed and (run.slot, run.task.job_iteration.index) == (container.slot, iteration)
         for run in old.containers
     )
-    return container.task.restarts > 0 and iteration == old.job_iteration and not has_completed
+    # An update replaces a retry that waits, and the new task counts no restarts.
+    has_failed = container.task.restarts > 0 or container.slot in old.failed_slots
+    return has_failed and iteration == old.job_iteration and not has_completed

@@ -216,8 +216,17 @@ class HistoryOperator(Operator):
             [container for container in own if container.task.one_off],
             [container for container in containers if container.exit_code is None],
             service.job_status.job_iteration.index,
+            self._failed_slots(service),
             self._idle_seconds(service, is_work=settings.is_job),
         )
+
+    def _failed_slots(self, service: pb.Service) -> set[int | str]:
+        return {
+            task.slot or task.node_id
+            for task in self._view.tasks.find("service", service.id)
+            if task.job_iteration.index == service.job_status.job_iteration.index
+            if task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+        }
 
     def _idle_seconds(self, service: pb.Service, *, is_work: bool) -> float:
         now = EPOCH.timestamp() + self.world.time()

@@ -27,6 +27,8 @@ class Service:
     steps: list[Container]
     running: list[Container]
     job_iteration: int
+    failed_slots: set[int | str]
+    """Those for which `service ps` shows a failed or rejected task, in a job's present run."""
     idle_seconds: float
     """For how long `service ps` has shown no change, and no task that is about to start, stop or complete."""
 
