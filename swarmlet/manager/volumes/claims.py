@@ -284,8 +284,8 @@ def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
     project's files. After the first write, tasks on other nodes would miss that data, so they are replaced.
     If several nodes have data in the folder, nothing is claimed: each choice would hide some of it.
 
-    Replicas that may write stay spread for caches and logs. Running ones also stay for data that is older
-    than its node's daemon, since an upgrade must move no task; `status` names that.
+    Replicas that may write stay spread for caches and logs. Running ones also stay for unclaimed data that is
+    older than its node's daemon, so that an upgrade does not move them; `status` names that.
     """
     key = VolumeKey(name)
     claim = claim_of(view, key)
@@ -327,7 +327,9 @@ def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
             runs_once = task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
             is_replaced = not (runs_once or task.HasField("job_iteration")) and may_follow(view, task, node)
             has_scratch = _writes(view.nodes.get(task.node_id), name) == pb.FOLDER_WRITES_SCRATCH
-            if is_replaced and (has_scratch or is_unwritten(view, name, task.node_id)):
+            # A node that cannot tell, as before its own upgrade, may have only caches and logs too.
+            misses_data = has_scratch and has_data(_writes(node, name))
+            if is_replaced and (misses_data or is_unwritten(view, name, task.node_id)):
                 yield stop(task.id, now)
 
 

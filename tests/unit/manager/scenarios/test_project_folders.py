@@ -166,9 +166,10 @@ def test_a_replica_that_has_written_before_it_could_join_is_not_replaced(cluster
     assert sorted(places(cluster, "web")) == ["a", "b", "c"]
 
 
-def test_data_from_before_an_upgrade_moves_no_running_replica_but_holds_new_ones(cluster):
+@pytest.mark.parametrize("others", [{"is_written": False}, {"writes": pb.FOLDER_WRITES_SCRATCH}])
+def test_data_from_before_an_upgrade_moves_no_running_replica_but_holds_new_ones(cluster, others):
     start(cluster, a_sharer(replicas=3))
-    report(cluster, "a", "b", is_written=False)
+    report(cluster, "a", "b", **others)
     report(cluster, "c", writes=pb.FOLDER_WRITES_DATA)
     assert sorted(places(cluster, "web")) == ["a", "b", "c"]
 
@@ -247,3 +248,34 @@ def test_replicas_spread_after_a_single_one_has_written_only_caches_and_join_for
     report(cluster, writer, writes=pb.FOLDER_WRITES_NEW_DATA)
     cluster.run(60)
     assert places(cluster, "web") == [writer] * 3
+
+
+def split_under_the_last_release(cluster):
+    """Leaves a claim on a, and a task on b that had written to its own copy before it could follow."""
+    start(cluster, a_sharer(on="a"), a_sharer("worker"))
+    (task,) = cluster.running("worker")
+    change(cluster, task, lambda t: setattr(t, "node_id", node(cluster, "b").id))
+    cluster.set_node(node(cluster, "a"), availability=pb.NODE_AVAILABILITY_PAUSE)
+    report(cluster, "a")
+    report(cluster, "b")
+    cluster.set_node(node(cluster, "a"), availability=pb.NODE_AVAILABILITY_ACTIVE)
+    cluster.run(30)
+    assert claims(cluster) == {("app", 1): "a"} and places(cluster, "worker") == ["b"]
+
+
+def test_an_upgrade_moves_no_task_to_a_claimed_copy_that_has_only_logs_too(cluster):
+    split_under_the_last_release(cluster)
+
+    for upgraded in "ba":
+        report(cluster, upgraded, writes=pb.FOLDER_WRITES_SCRATCH)
+
+    assert places(cluster, "worker") == ["b"]
+
+
+def test_a_task_with_only_logs_joins_the_claimed_copy_once_that_is_known_to_have_data(cluster):
+    split_under_the_last_release(cluster)
+
+    report(cluster, "b", writes=pb.FOLDER_WRITES_SCRATCH)
+    report(cluster, "a", writes=pb.FOLDER_WRITES_DATA)
+
+    assert places(cluster, "worker") == ["a"]
