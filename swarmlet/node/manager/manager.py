@@ -66,7 +66,12 @@ from swarmlet.node.manager.certificate_service import CertificateService
 from swarmlet.node.manager.extensions import ASSIGNMENT_SOURCES, CONTROLLERS, FullControl
 from swarmlet.node.manager.leader_contact import record_outages
 from swarmlet.node.manager.leaderless_log import log_leaderless
-from swarmlet.node.manager.membership import DIAL_TIMEOUT_SECONDS, MembershipReconciler, MembershipServicer
+from swarmlet.node.manager.membership import (
+    DIAL_TIMEOUT_SECONDS,
+    MembershipReconciler,
+    MembershipServicer,
+    refuse_old_manager,
+)
 from swarmlet.node.manager.own_certificate import sign_own
 from swarmlet.node.manager.own_tasks import OwnLogs, ReadLogs
 from swarmlet.node.role import ManagerPortTaken
@@ -277,6 +282,7 @@ class Manager:
                 self.raft,
                 is_demoted=self._peer_roles.is_demoted,
                 check_host=self._check_host,
+                check_version=partial(refuse_old_manager, self.store),
                 answers_at=partial(
                     answers_at, Dialer(self._identity, AGENT_PROTOCOL), seconds=DIAL_TIMEOUT_SECONDS
                 ),

@@ -22,6 +22,8 @@ from tests.released import sources
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 OLD_RELEASE = "260df056"
+SAME_LEVEL_RELEASE = "6be63cee"
+"""The commit of 0.10, whose request for a certificate is the same as that of 0.11."""
 MANAGERS = ("manager1", "manager2", "manager3")
 WAY_FORWARD = f"First upgrade all nodes to Swarmlet 0.11 (commit {OLDEST_PEER_COMMIT})"
 SLEEP_SECONDS = f"86400.{os.getpid()}"
@@ -198,3 +200,28 @@ def test_a_refused_worker_keeps_its_tasks_until_it_is_upgraded(daemons, old):
 
     manager.until(lambda: len(manager.tasks("all")) == 2, "a new task on the worker")
     assert programs() == running and {task["ID"] for task in manager.tasks("web")} == tasks
+
+
+def test_a_daemon_with_the_last_releases_level_gets_no_vote_and_no_session(daemons, tmp_path):
+    sources.extract(SAME_LEVEL_RELEASE, old := tmp_path / "old", "swarmlet")
+    sources.extract(OLDEST_PEER_COMMIT, last := tmp_path / "last", "swarmlet")
+    # A manager of the last release that is off keeps the level from rising.
+    first = daemons.ready("manager1", build=last)
+    first.swarmlet("swarm", "init")
+    for name in MANAGERS[1:]:
+        join(daemons.ready(name, build=last), first, "manager")
+    first.until(lambda: len(versions(first)) == len(MANAGERS), "all nodes")
+    upgrade(daemons, MANAGERS[:2], None)
+    daemons.stop("manager3")
+    first.until(lambda: "Unreachable" in first.swarmlet("node", "ls"), "a leader of this version")
+    joiner = daemons.ready("worker1", build=old)
+
+    assert "runs Swarmlet 0.10" in join(joiner, first, "manager", fails=True)
+    first.until(lambda: "worker1" not in first.swarmlet("node", "ls"), "the end of its entry")
+    join(daemons.ready("worker2", build=last), first, "manager")
+
+    join(joiner, first, "worker")
+    first.until(lambda: "0.10.0" in first.swarmlet("node", "ls"), "its version")
+    assert "node upgrade worker1" in first.swarmlet("status", "--format", "json", fails=True)
+    daemons.stop("worker1")
+    assert "the leader needs 0.11 or newer" in daemons.log("worker1")

@@ -185,7 +185,11 @@ async def send_request(
     roles = standing(store, raft)
     check_host = partial(roles.check_host, connected_from=connected_from)
     service = MembershipServicer(
-        cast(RaftNode, raft), is_demoted=roles.is_demoted, check_host=check_host, answers_at=AsyncMock()
+        cast(RaftNode, raft),
+        is_demoted=roles.is_demoted,
+        check_host=check_host,
+        check_version=AsyncMock(),
+        answers_at=AsyncMock(),
     )
     is_join = isinstance(request, pb.JoinMemberRequest)
     await (service.Join if is_join else service.Remove)(request, cast(Any, context))
