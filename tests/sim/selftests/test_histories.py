@@ -148,6 +148,17 @@ def test_a_drain_with_a_budget_of_0_ends_although_a_bad_release_has_held_it_up(s
     assert f"{node} stops {first_container}" in after
 
 
+@pytest.mark.parametrize(("settings", "is_paused"), [(["no_outage"], True), ([], False)])
+def test_an_exit_with_0_pauses_an_update_only_if_the_budget_keeps_the_only_replica(settings, is_paused):
+    create = ("create", {"tool": "service", "replicas": 1})
+    acts = (*map(choose, [*settings, "on_failure"]), create, release("exit0", "hand"))
+
+    outcome = play(history_of(*acts, release("sick", "hand"), SERVICE_ROLLBACK))
+
+    assert outcome.violations == []
+    assert ("ended after its start, with exit code 0" in "\n".join(outcome.story)) == is_paused
+
+
 def test_the_same_files_begin_a_new_deployment_after_a_rollback_of_two_steps():
     two_steps = ("rollback_stack", {"steps": 2, "force": False})
     acts = history_of(CREATE, release("ok"), release("ok"), two_steps, ("redeploy", {}), ROLLBACK)

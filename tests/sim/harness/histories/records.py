@@ -189,7 +189,9 @@ class Record:
         was_serving = old is not None and bool(old.serving) and old.is_settled and is_good(good.image)
         match settings.quality:
             case "exit0":
-                is_server = was_serving and (good.has_port or good.has("listens", "route"))
+                is_server = was_serving and (
+                    good.has_port or good.has("listens", "route") or settings.has("no_outage")
+                )
                 return settings.has("on_failure", "no_restart") and not is_server
             case "deaf":
                 return not (was_serving and good.has("listens") and good.has_port and settings.has_port)
