@@ -1623,7 +1623,7 @@ class Schedule(_message.Message):
     concurrency: Global___ScheduleConcurrency.ValueType
     missed: Global___ScheduleMissed.ValueType
     timeout_ns: _builtins.int
-    """A task that has run for this long is stopped, counts as failed, and is not retried. 0: no limit."""
+    """A task that has not ended this long after it was due fails, and is not retried. 0: no limit."""
     def __init__(
         self,
         *,

@@ -24,11 +24,11 @@ from swarmlet.manager.dispatcher.session import Session
 from swarmlet.rules.data.inventories import with_known_volumes
 from swarmlet.rules.nodes.rejections import is_excused
 from swarmlet.rules.services.revision import Revision, revision_digest
+from swarmlet.rules.tasks.task_errors import describe_timeout
 from swarmlet.store.hostnames import note_hostname
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.util.histogram import SIZES, Histogram
-from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import TaskSet
 
 BATCH_SECONDS = 0.025
@@ -191,7 +191,7 @@ def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
     if task.exceeded_timeout_ns and status.state == pb.TASK_STATE_FAILED:
         # Its agent takes every eviction for a failed health check.
         status = deepcopy(status)
-        status.err = f"task: stopped after its cron timeout of {format_duration(task.exceeded_timeout_ns)}"
+        status.err = describe_timeout(task.exceeded_timeout_ns)
     if taskstate.is_to_run(task.desired_state) and not task.status.interrupted:
         return status
     stored = pb.TaskStatus()

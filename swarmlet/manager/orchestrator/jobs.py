@@ -17,10 +17,10 @@ from swarmlet.api.jobs import is_run_finished, job_of, runs_of, schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import (
     has_completed,
+    is_desired,
     is_desired_ready,
     is_desired_up,
     is_occupying,
-    is_running,
     is_terminal,
 )
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
@@ -42,12 +42,13 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
     unchanged_service,
 )
-from swarmlet.manager.reconcile import ReconcilePlan, edit, patch
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.nodes.global_nodes import has_matching_node
 from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import is_given_up, may_follow, waits_for_node
+from swarmlet.rules.tasks.task_errors import describe_timeout
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -169,13 +170,30 @@ def _plan_slot(
 
 
 def _plan_timeout(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> None:
-    """Evicts a task that has run for its schedule's timeout, so that it ends as Failed."""
+    """Ends a task that is unfinished at its schedule's timeout, which counts from when the task was due.
+
+    Like Kubernetes' activeDeadlineSeconds, that includes the wait for a node, the pull and the start.
+    """
     limit_ns = job_of(context.service.spec.mode).schedule.timeout_ns
-    is_limited = limit_ns and is_running(task) and not task.evicted
-    if is_limited and has_elapsed(
-        time_of(task.running_since), timedelta_from_ns(limit_ns), context.now, plan
-    ):
-        plan.edits.append(patch(task, is_running, evicted=True, exceeded_timeout_ns=limit_ns))
+    if not limit_ns or not is_desired(task) or task.evicted or not start_is_due(task, context.now):
+        return
+    due_at = max(time_of(task.created_at), time_of(task.start_after))
+    if has_elapsed(due_at, timedelta_from_ns(limit_ns), context.now, plan):
+        plan.edits.append(_time_out(task.id, limit_ns, context.now))
+
+
+@edit
+def _time_out(tx: Transaction, task_id: str, limit_ns: int, now: datetime) -> None:
+    """Evicts the task, so that its agent ends it as Failed. A task without an agent is Failed at once."""
+    task = tx.get(pb.Task, task_id)
+    if task is None or not is_desired(task):
+        return
+    with tx.edit(task) as changed:
+        changed.evicted, changed.exceeded_timeout_ns = True, limit_ns
+        if task.status.state < pb.TASK_STATE_ASSIGNED:
+            error = ": ".join(filter(None, (describe_timeout(limit_ns), task.status.err)))
+            changed.status.CopyFrom(pb.TaskStatus(state=pb.TASK_STATE_FAILED, message="failed", err=error))
+            changed.status.timestamp.FromDatetime(now)
 
 
 def _awaits_retry(task: pb.Task, now: datetime) -> bool:

@@ -33,6 +33,11 @@ def was_interrupted(task: pb.Task) -> bool:
     return status.interrupted or task.HasField("node_lost_at") or status.err == LOST_MESSAGE
 
 
+def describe_timeout(limit_ns: int) -> str:
+    """Returns the error of a task that has exceeded its schedule's timeout."""
+    return f"task: stopped after its cron timeout of {format_duration(limit_ns)}"
+
+
 def reason_of(task: pb.Task) -> str:
     """Why the task ended, in one line."""
     text = " ".join("".join(char if char.isprintable() else " " for char in task.status.err).split())

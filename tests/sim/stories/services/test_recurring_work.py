@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime
 
+from swarmlet.api import pb
 from tests.sim.harness.operators.lockstep import wall_clock
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
@@ -139,3 +140,56 @@ async def test_a_run_that_hangs_fails_at_its_timeout_and_the_next_one_begins_on_
     status = (await operator.run("status")).stdout
     assert "Job web fails" in status and "cron timeout of 30s" in status
     assert await operator.world.until(lambda: bool(containers(operator)), 30)
+
+
+TIMED_JOB = f"{CREATE} --mode replicated-job --cron '*/5 * * * *' --cron-timeout 30s"
+
+
+@story(on_workers, *({"step": step, "seconds": n} for step in ("prepare", "start") for n in (20, 3600)))
+async def test_the_timeout_of_a_run_includes_its_pull_and_its_start(operator):
+    step, seconds = operator.case["step"], operator.case["seconds"]
+    await run_all(operator, f"{TIMED_JOB} long:1")
+    start_as(operator, Behaviour(run_seconds=1, **{f"{step}_seconds": seconds}))
+    assert await operator.world.until(lambda: bool(len(operator._view.tasks)), 310)
+
+    await asyncio.sleep(40)
+
+    (task,) = operator._view.tasks
+    assert task.status.state == (pb.TASK_STATE_FAILED if seconds > 30 else pb.TASK_STATE_COMPLETE)
+    assert ("cron timeout of 30s" in task.status.err) == (seconds > 30)
+    assert not containers(operator)
+    assert await operator.world.until(lambda: len(operator._view.tasks) == 2, 270)
+
+
+@story(on_workers, {"mode": "replicated-job"}, {"mode": "global-job"})
+async def test_a_run_that_finds_no_room_fails_at_its_timeout(operator):
+    await run_all(operator, f"{TIMED_JOB} --mode {operator.case['mode']} --reserve-cpu 999 long:1")
+    assert await operator.world.until(lambda: bool(len(operator._view.tasks)), 310)
+    await asyncio.sleep(25)
+    first_run = {task.id: task.status.state for task in operator._view.tasks}
+
+    await asyncio.sleep(60)
+
+    assert set(first_run.values()) == {pb.TASK_STATE_PENDING}
+    assert {task.id: task.status.state for task in operator._view.tasks} == dict.fromkeys(
+        first_run, pb.TASK_STATE_FAILED
+    )
+    status = (await operator.run("status")).stdout
+    assert "cron timeout of 30s" in status and "no suitable node" in status
+    assert await operator.world.until(lambda: len(operator._view.tasks) == 2 * len(first_run), 230)
+
+
+@story(on_workers, {"pull_seconds": 0}, {"pull_seconds": 3600})
+async def test_the_timeout_of_a_retry_begins_after_its_restart_delay(operator):
+    await run_all(operator, f"{TIMED_JOB} --restart-delay 2m long:1")
+    start_as(operator, Behaviour(run_seconds=5, exit_code=1))
+    assert await operator.world.until(lambda: bool(containers(operator)), 310)
+    start_as(operator, Behaviour(run_seconds=20, prepare_seconds=operator.case["pull_seconds"]))
+
+    await asyncio.sleep(140)
+    retry = max(operator._view.tasks, key=lambda task: task.sequence)
+    assert (retry.sequence, retry.status.err) == (2, "")
+    await asyncio.sleep(25)
+
+    end = pb.TASK_STATE_FAILED if operator.case["pull_seconds"] else pb.TASK_STATE_COMPLETE
+    assert operator._view.tasks.get(retry.id).status.state == end
