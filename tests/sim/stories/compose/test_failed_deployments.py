@@ -319,6 +319,92 @@ async def test_a_wait_has_the_verdict_of_the_detached_command(operator):
         assert images(operator, "shop_worker") == [f"ok:{version}"]
 
 
+@story(on_workers, *({**case, "is_in_files": is_in} for case in TOOLS for is_in in (False, True)))
+async def test_a_wait_judges_only_the_services_of_the_deployed_files(operator):
+    old = {"old": {"image": "ok:1"}}
+    await run(operator, f"{release(operator, 1, bad='old', **old)} --wait-timeout 20s", 1)
+    status = int(operator.case["is_in_files"])
+    # No service changes, so no revision records these files.
+    line = release(operator, 1, bad="old", **(old if status else {}))
+
+    await run(operator, f"{line} --detach")
+    result = await report(operator, "stack wait --wait-timeout 20s shop", status)
+
+    assert ("old" in result) == bool(status)
+    await run(operator, f"{line} --wait-timeout 20s", status)
+    await run(operator, "service wait --wait-timeout 20s shop_old", 1)
+
+
+@story(on_workers, tool="compose")
+async def test_a_leftover_service_is_judged_again_only_once_it_is_changed(operator):
+    await run(operator, f"{release(operator, 1, bad='old', old={'image': 'ok:1'})} --wait-timeout 20s", 1)
+    await run(operator, release(operator, 1, bad="old"))
+
+    await run(operator, "compose -p shop stop --detach worker")
+    await run(operator, "stack wait --wait-timeout 20s shop")
+
+    await run(operator, "service update --detach --env-add A=1 shop_old")
+    await run(operator, "stack wait --wait-timeout 20s shop", 1)
+
+
+@story(on_workers, tool="compose")
+async def test_a_wait_covers_several_deployments_of_single_services(operator):
+    await run(operator, release(operator, 1))
+    line = release(operator, 2, bad="web")
+
+    await run(operator, f"{line} --detach web")
+    await run(operator, f"{line} --detach worker")
+
+    await run(operator, "stack wait shop", 1)
+
+
+@story(on_workers, *ACTIONS)
+async def test_a_later_wait_fails_for_a_deployment_that_has_undone_itself(operator):
+    await run(operator, release(operator, 1, **operator.case))
+    await run(operator, f"{release(operator, 2, bad='web', **operator.case)} {UNDO}", 1)
+    await asyncio.sleep(60)
+
+    result = await report(operator, "stack wait shop", 1)
+
+    assert "were undone" in result["Error"]
+    assert [result[key]["Outcome"] for key in ("web", "cron", "db")] == [*["rolled_back"] * 2, "converged"]
+    assert result["web"]["Image"] == "ok:1"
+    for key, status in (("web", 1), ("worker", 1), ("cron", 1), ("db", 0)):
+        await run(operator, f"service wait shop_{key}", status)
+    for change in ("scale -d shop_web=3", "update -d shop_worker"):
+        await run(operator, f"service {change}")
+    await run(operator, "service wait shop_web shop_worker")
+    await run(operator, f"{release(operator, 1, **operator.case)} --detach")
+    await run(operator, "stack wait shop")
+
+
+@story(on_workers, {"is_scaled": False}, {"is_scaled": True})
+async def test_a_later_wait_fails_for_a_detached_deployment_that_was_rolled_back(operator):
+    await run(operator, release(operator, 1, action="rollback"))
+    await run(operator, f"{release(operator, 2, bad='web', action='rollback')} --detach")
+    await asyncio.sleep(60)
+    if operator.case["is_scaled"]:
+        await run(operator, "service scale shop_web=3")
+
+    result = await report(operator, "stack wait shop", 1)
+
+    assert (result["web"]["Outcome"], result["worker"]["Outcome"]) == ("rolled_back", "converged")
+    await run(operator, "service wait shop_web", int(not operator.case["is_scaled"]))
+    await run(operator, "stack rollback --detach shop")
+    await run(operator, "stack wait shop")
+
+
+@story(on_workers, {"command": "service rollback -d shop_web"}, {"command": "stack rollback -d shop"})
+async def test_a_wait_succeeds_after_a_rollback_that_the_user_has_asked_for(operator):
+    await run(operator, release(operator, 1))
+    await run(operator, release(operator, 2))
+
+    await run(operator, operator.case["command"])
+
+    await run(operator, "stack wait shop")
+    await run(operator, "service wait shop_web")
+
+
 @story(on_workers)
 async def test_a_wait_fails_for_a_deployment_that_has_not_reached_all_services(operator):
     later = {"image": "ok:1", "depends_on": {"web": {"condition": "service_healthy"}}}
