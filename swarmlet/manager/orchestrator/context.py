@@ -129,13 +129,15 @@ class PlanContext:
         """Whether the task has succeeded. During a server's update, an early exit with 0 is no success.
 
         A service of unknown kind is treated as a server while it has other replicas to lose, or while a
-        budget of 0 keeps this one running.
+        budget of 0 keeps this one running. With the failure action `continue`, it is meant to end.
         """
         service = self.service
         if not ((self.is_updating or self.is_paused) and is_done(task) and is_early_exit(service, task)):
             return is_done(task)
         if service.last_good.kind != pb.SERVICE_KIND_UNKNOWN or is_periodic(task):
             return service.last_good.kind != pb.SERVICE_KIND_SERVER
+        if self.update_config.failure_action == pb.FAILURE_ACTION_CONTINUE:
+            return True
         keeps_all = self.budget.is_set and not self.budget.limit
         others = (other for other in self._good_tasks if keeps_all or slot_of(other) != slot_of(task))
         return not any(has_stayed_up(service, other, self.now) for other in others)

@@ -330,8 +330,8 @@ def _follow(context: PlanContext, task: pb.Task, beside: pb.Task | None, slot: S
     elif may_follow(task, slot.tasks):
         has_lost_node = fit is not NodeFit.FITS or task.status.state == pb.TASK_STATE_ORPHANED
         yield _move_on(context, task, slot) if has_lost_node else _restart(context, task)
-    elif beside is None or task.replaces.cause not in _LEAVING_CAUSES:
-        # Without its last attempt, a task that a budget keeps on its node would get a first successor again.
+    elif beside is None or not (task.replaces.cause in _LEAVING_CAUSES or context.is_done(task)):
+        # Without its last attempt, a task that a budget keeps would get a first successor again, or stay.
         yield ask_to_stop(context, task, "no task may follow it")
 
 

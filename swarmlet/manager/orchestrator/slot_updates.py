@@ -44,7 +44,7 @@ class SlotUpdate:
     failed: pb.Task | None = None
     """The slot's first task that counts as a failure of this update."""
     replaced: pb.Task | None = None
-    """The old task, if it still runs although the new one does too."""
+    """The old task, if it still runs although the new one does too, or has completed."""
     has_no_capacity: bool = False
     """Whether the slot's task has no node, for another cause than the update: see `lacks_node_anyway`."""
     is_tried_again: bool = False
@@ -100,7 +100,7 @@ def _classify_begun(
     if is_tried_again and old is not None:
         # The earlier attempts have left the old task in place, so the slot is still to be changed.
         progress = Progress.CHANGING
-    replaced = old if is_ready(new) and context.is_viable(new) else None
+    replaced = old if context.is_done(new) or (is_ready(new) and context.is_viable(new)) else None
     reached_at = min(reached or earlier, default=None)
     return SlotUpdate(
         slot, progress, new, slot.is_replaced, reached_at, failed, replaced, False, is_tried_again
