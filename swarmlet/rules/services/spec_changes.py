@@ -86,19 +86,21 @@ def _metadata(spec: pb.ServiceSpec) -> pb.ServiceSpec:
 def _merge_placement(before: pb.Placement, after: pb.Placement, target: pb.Placement) -> None:
     """Applies to `target` the differences between two placements, except for the image's platforms.
 
-    `target` keeps its constraints if a new one contradicts one that only `target` has: a release has removed
-    that one, and a rollback with both would find no node.
+    A new constraint is left out if it contradicts one that only `target` has: a release has removed that one,
+    and a rollback with both would find no node.
     """
-    added = set(after.constraints) - set(before.constraints)
     restored = set(target.constraints) - set(before.constraints)
-    skipped = ("platforms", "constraints") if contradict(added, restored) else ("platforms",)
-    _merge_fields(before, after, target, skip=skipped)
+    after = deepcopy(after)
+    after.constraints[:] = [
+        rule for rule in after.constraints if rule in before.constraints or not contradict([rule], restored)
+    ]
+    _merge_fields(before, after, target, skip="platforms")
 
 
-def _merge_fields(before: Any, after: Any, target: Any, *, skip: tuple[str, ...] = ()) -> None:
+def _merge_fields(before: Any, after: Any, target: Any, *, skip: str = "") -> None:
     """Applies to `target` the differences between two messages of its type."""
     for field in target.DESCRIPTOR.fields:
-        if field.name not in skip:
+        if field.name != skip:
             _merge_field(field.name, before, after, target)
 
 

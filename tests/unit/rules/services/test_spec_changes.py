@@ -92,6 +92,15 @@ def test_a_constraint_is_carried_over_unless_it_contradicts_a_restored_one(resto
     assert constraints == [restored, *[added] * is_carried]
 
 
+def test_a_constraint_that_is_added_with_a_contradicting_one_is_carried_over():
+    rules = ["node.hostname==w0"], [], ["node.hostname==w1", "node.role==worker"]
+    earlier, before, after = (spec(placement={"constraints": constraints}) for constraints in rules)
+
+    constraints = carry_over(before, after, earlier).task_template.placement.constraints
+
+    assert constraints == ["node.hostname==w0", "node.role==worker"]
+
+
 def test_a_fix_of_a_releases_constraint_is_not_carried_over():
     earlier, before, after = (spec(placement={"constraints": [f"node.hostname==w{n}"]}) for n in range(3))
 
