@@ -55,7 +55,6 @@ class CommandRecord:
         kind = " ".join(words[:2] or click.get_current_context().command_path.split()[1:])
         self.spec = pb.WorkSpec(name=subject, kind=kind, is_partial=is_partial)
         self._earlier_record = client.read(client.control.GetWork, pb.GetWorkRequest(name=subject))
-        self.spec.leftover_services.extend(self._earlier_record.work.spec.leftover_services)
         self._has_begun = False
         self._has_ended = threading.Event()
 

@@ -28,7 +28,6 @@ async def recorded(control: ControlInterface, stack: str, verb: str) -> AsyncIte
     command = "" if is_edit else shlex.join(["swarmlet", "stack", verb, stack])
     spec = pb.WorkSpec(name=stack_subject(stack), kind=f"stack {verb}", command=command, is_partial=is_edit)
     current_record = await control.get_work(pb.GetWorkRequest(name=spec.name))
-    spec.leftover_services.extend(current_record.work.spec.leftover_services)
     begun = await control.begin_work(
         pb.BeginWorkRequest(spec=spec, seen_id=current_record.work.id, started_at=current_record.time)
     )

@@ -125,7 +125,6 @@ class WorkSpec(_message.Message):
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
     NODE_IDS_FIELD_NUMBER: _builtins.int
     REMOVAL_FIELD_NUMBER: _builtins.int
-    LEFTOVER_SERVICES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The subject, such as "stack shop"."""
     kind: _builtins.str
@@ -140,12 +139,6 @@ class WorkSpec(_message.Message):
 
     @_builtins.property
     def removal(self) -> Global___Removal: ...
-    @_builtins.property
-    def leftover_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the stack's services that its last deployed files lack, and that no command has awaited
-        since. Each record passes them on to the next. Releases up to 0.11 stored none.
-        """
-
     def __init__(
         self,
         *,
@@ -155,11 +148,10 @@ class WorkSpec(_message.Message):
         is_partial: _builtins.bool = ...,
         node_ids: _abc.Iterable[_builtins.str] | None = ...,
         removal: Global___Removal | None = ...,
-        leftover_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["removal", b"removal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "is_partial", b"is_partial", "kind", b"kind", "leftover_services", b"leftover_services", "name", b"name", "node_ids", b"node_ids", "removal", b"removal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "is_partial", b"is_partial", "kind", b"kind", "name", b"name", "node_ids", b"node_ids", "removal", b"removal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,11 +34,13 @@ class _History(NamedTuple):
 
 
 def wait_for_stack(client: Client, name: str, flags: Mapping[str, Any], result: CommandResult) -> None:
-    """Waits for the stack's last deployment. Raises CliError, also if it has not reached all services."""
+    """Waits for all services of the stack. Raises CliError, also if a command has not reached them all.
+
+    That includes services that the last files lack: a stack may be deployed from several, one after another.
+    """
     record = _ended_command(client, name, flags["wait_timeout"])
     work = record.work
     histories = _histories_of(client, client.find(pb.Service, stack_filter(name)))
-    histories = [history for history in histories if not _is_leftover(history, work)]
     if not histories:
         raise CliError(f"nothing found in stack: {name}")
     others = [
@@ -112,17 +114,6 @@ def _ended_command(client: Client, stack: str, timeout: WaitTimeout | None) -> p
         if not is_alive(record.work, record.time.seconds) or time.monotonic() >= deadline:
             return record
         time.sleep(_POLL_SECONDS)
-
-
-def _is_leftover(history: _History, work: pb.Work) -> bool:
-    """Whether the deployed files lack the service, and no user has changed it since the recorded command.
-
-    Docker's client leaves no record, so only a later revision shows that it has deployed the service again.
-    """
-    return history.service.spec.name in work.spec.leftover_services and not any(
-        _is_after_start(revision, work) and revision.author.kind != CONTROLLER
-        for revision in history.revisions
-    )
 
 
 def _was_undone(history: _History, record: pb.GetWorkResponse) -> bool:

@@ -133,7 +133,6 @@ def carry_out(
     Warnings().announce(losses, is_accepted=flags.get("allow_data_loss", False))
     if work is not None:
         if not work.client.work_id:
-            work.spec.leftover_services[:] = _leftover_services(plan, state, work.spec)
             work.begin()
         cluster = cluster_of(work.client)
     for name, node in claims:
@@ -149,18 +148,6 @@ def carry_out(
         click.echo("\n".join(lines), err=True)
         run.result.error = lines[0]
         raise CliError("\n".join(run.undo())) from None
-
-
-def _leftover_services(plan: DeploymentPlan, state: State, record: pb.WorkSpec) -> list[str]:
-    """Returns the names of the services that `stack wait` has to leave out after this plan.
-
-    A command for a part of the stack does not add the other parts: they may have detached changes too.
-    """
-    is_whole = plan.is_deployment and not record.is_partial
-    other_parts = set() if is_whole else set(plan.stack.inactive).difference(record.leftover_services)
-    awaited = {change.spec.name for change in (*plan.services, *plan.other_users)}
-    awaited.update(service.spec.name for service in plan.untouched.values())
-    return sorted(state.services.keys() - other_parts - awaited)
 
 
 class _Run:

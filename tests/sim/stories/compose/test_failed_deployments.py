@@ -319,32 +319,12 @@ async def test_a_wait_has_the_verdict_of_the_detached_command(operator):
         assert images(operator, "shop_worker") == [f"ok:{version}"]
 
 
-@story(on_workers, *({**case, "is_in_files": is_in} for case in TOOLS for is_in in (False, True)))
-async def test_a_wait_judges_only_the_services_of_the_deployed_files(operator):
-    old = {"old": {"image": "ok:1"}}
-    await run(operator, f"{release(operator, 1, bad='old', **old)} --wait-timeout 20s", 1)
-    status = int(operator.case["is_in_files"])
-    # No service changes, so no revision records these files.
-    line = release(operator, 1, bad="old", **(old if status else {}))
+@story(on_workers, *TOOLS)
+async def test_a_wait_also_judges_a_service_that_the_last_files_lack(operator):
+    await run(operator, f"{release(operator, 1, bad='other', other={'image': 'ok:1'})} --detach")
+    await run(operator, f"{release(operator, 1, bad='other')} --detach")
 
-    await run(operator, f"{line} --detach")
-    result = await report(operator, "stack wait --wait-timeout 20s shop", status)
-
-    assert ("old" in result) == bool(status)
-    await run(operator, f"{line} --wait-timeout 20s", status)
-    await run(operator, "service wait --wait-timeout 20s shop_old", 1)
-
-
-@story(on_workers, tool="compose")
-async def test_a_leftover_service_is_judged_again_only_once_it_is_changed(operator):
-    await run(operator, f"{release(operator, 1, bad='old', old={'image': 'ok:1'})} --wait-timeout 20s", 1)
-    await run(operator, release(operator, 1, bad="old"))
-
-    await run(operator, "compose -p shop stop --detach worker")
-    await run(operator, "stack wait --wait-timeout 20s shop")
-
-    await run(operator, "service update --detach --env-add A=1 shop_old")
-    await run(operator, "stack wait --wait-timeout 20s shop", 1)
+    assert "other" in await report(operator, "stack wait --wait-timeout 20s shop", 1)
 
 
 @story(on_workers, tool="compose")
