@@ -243,13 +243,15 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     fewest = min(sum(container.runs_at(time) for container in good) for time in times)
     versions = [old.settings, new.settings, *record.aims.get(key, ())]
     wanted = min(snapshot.placeable(settings) for snapshot in (before, after) for settings in versions)
-    # Only a budget lets a replica that has to leave its node wait for the broken one of a paused update.
-    leaves_at_once = not record.kind and not old.settings.has("budget", "no_outage")
+    # Only a budget lets a replica wait for the broken one of a paused update, or for that of a lost node.
+    has_no_budget = not old.settings.has("budget", "no_outage")
+    leaves_at_once = not record.kind and has_no_budget
     if record.exempts_any(
         {
             Exempt.GIVES_UP: old.settings.may_give_up or old.settings.has("on_failure"),
             Exempt.PAUSED_NODE: old.settings.is_global,
             Exempt.PAUSED_UPDATE: old.is_paused and leaves_at_once,
+            Exempt.LOST_NODE: before.lost and old.settings.has("slot_in_hostname") and has_no_budget,
             Exempt.NEVER_WORKED: _replaces_lone_canaries(record, key, old),
         }
     ):
