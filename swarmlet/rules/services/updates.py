@@ -445,8 +445,16 @@ def _roll_back(service: pb.Service, rollback: Rollback, message: str) -> None:
 
 
 def _complete(service: pb.Service, event: Completed, now: datetime) -> None:
-    """Ends the update or the rollback."""
-    service.last_good.CopyFrom(pb.LastGoodRevision() if event.is_verified else _last_good(service))
+    """Ends the update or the rollback.
+
+    A rollback of placement rules alone is good even without replicas, or the undone rules would return.
+    """
+    only_moves = (
+        is_rolling_back(service) and classify(last_good_spec(service), service.spec) is Change.PLACEMENT
+    )
+    service.last_good.CopyFrom(
+        pb.LastGoodRevision() if event.is_verified or only_moves else _last_good(service)
+    )
     if is_rolling_back(service):
         _set_state(service, pb.UPDATE_STATE_ROLLBACK_COMPLETED, "rollback completed")
     else:

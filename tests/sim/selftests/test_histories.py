@@ -159,6 +159,12 @@ def test_an_exit_with_0_pauses_an_update_only_if_the_budget_keeps_the_only_repli
     assert ("ended after its start, with exit code 0" in "\n".join(outcome.story)) == is_paused
 
 
+def test_a_constraint_that_was_rolled_back_at_0_replicas_does_not_return_with_a_later_rollback():
+    undone = (scale(0), toggle_constraint("node.labels.zone==a"), SERVICE_ROLLBACK)
+
+    assert play(history_of(CREATE, *undone, release("ok"), SERVICE_ROLLBACK)).violations == []
+
+
 def test_the_same_files_begin_a_new_deployment_after_a_rollback_of_two_steps():
     two_steps = ("rollback_stack", {"steps": 2, "force": False})
     acts = history_of(CREATE, release("ok"), release("ok"), two_steps, ("redeploy", {}), ROLLBACK)
