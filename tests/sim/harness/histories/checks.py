@@ -288,7 +288,9 @@ def _replaces_lone_canaries(record: Record, key: str, old: Service) -> bool:
     is_release = record.kind == "restart" or any(
         (aim.release, aim.constraints) != (old.settings.release, old.settings.constraints) for aim in aims
     )
-    return bool(aims) and is_release and (old.state == "held" or seems_to_work)
+    # A release that paused before it had replaced them has left the canaries of the one before it.
+    has_canaries = old.state == "held" or (old.settings.has("canary") and bool(old.serving))
+    return bool(aims) and is_release and (has_canaries or seems_to_work)
 
 
 def _planned_stops(record: Record, key: str, old: Service) -> int:
@@ -495,6 +497,7 @@ def failed_deployment_with_the_flag_is_undone(record: Record) -> Verdicts:
         and not aim.has("cron")
         and record.before.has_room(aim)
         and not record.lacks_dependency(key)
+        and not _is_held_back(record, key)
         for key, aim in releases
     )
     if not (record.may_be_undone and has_cause):
@@ -509,11 +512,15 @@ def failed_deployment_with_the_flag_is_undone(record: Record) -> Verdicts:
 
 @check
 def failed_migration_holds_back_its_dependents(record: Record) -> Verdicts:
+    for key, old, new in record.lasting():
+        if record.kind == "deploy" and _is_held_back(record, key) and old.is_settled:
+            yield old.settings.image == new.settings.image, _describe(key, new)
+
+
+def _is_held_back(record: Record, key: str) -> bool:
+    """Whether the service's release is not deployed, because it needs a migration that has not completed."""
     migration = record.after.services.get(MIGRATION)
-    if record.kind == "deploy" and migration and not migration.has_completed:
-        for key, old, new in record.lasting():
-            if MIGRATION in record.needs.get(key, ()) and old.is_settled:
-                yield old.settings.image == new.settings.image, _describe(key, new)
+    return MIGRATION in record.needs.get(key, ()) and migration is not None and not migration.has_completed
 
 
 # ---- a rollback goes where the list of deployments says
@@ -577,9 +584,13 @@ def command_ends_when_nothing_can_still_happen(record: Record) -> Verdicts:
     services = [now.services[key] for key in record.aims if key in now.services]
     if services and not any(_may_wait(record, now, service) for service in services):
         has_delay = any(service.settings.has("delay", "rollback_delay") for service in services)
-        seconds = min(now.time - record.before.time, *(service.idle_seconds for service in services))
-        has_lost_daemon = record.exempts(Exempt.LOST_DAEMON, record.host in now.lost)
-        limit = IDLE_SECONDS + UPDATE_DELAY_SECONDS * has_delay + DAEMON_SECONDS * has_lost_daemon
+        began_at = record.wait_began_at or record.before.time
+        seconds = min(now.time - began_at, *(service.idle_seconds for service in services))
+        # With --rollback-on-failure, it waits for its daemon once more, to end its record.
+        daemon_waits = record.exempts(Exempt.LOST_DAEMON, record.host in now.lost) * (
+            1 + record.may_be_undone
+        )
+        limit = IDLE_SECONDS + UPDATE_DELAY_SECONDS * has_delay + DAEMON_SECONDS * daemon_waits
         yield seconds <= limit, f"{seconds:.0f} s for nothing"
 
 

@@ -120,6 +120,7 @@ class HistoryOperator(Operator):
         record.status = await self.run(line.replace("WAIT", flags))
         if is_split and not record.status:
             await asyncio.sleep(self._rng.choice([0, 0, 4, 10]))
+            record.wait_began_at = self.world.time()
             names = " ".join(self.name(key) for key, settings in aims.items() if settings)
             is_whole = kind == "deploy" and not record.is_partial
             record.status = await self.run(

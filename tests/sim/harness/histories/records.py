@@ -143,6 +143,8 @@ class Record:
     """Whether a deployment names only some services of its files."""
     host: str = ""
     """The node on which the command has run."""
+    wait_began_at: float = 0.0
+    """When the `service wait` or `stack wait` after a detached command began; 0 without one."""
     status: int = 0
     overtaken_status: int | None = None
     """That of a command which was waiting for the release that this act has replaced."""
