@@ -67,6 +67,9 @@ class Consensus(Protocol):
     def members(self) -> Sequence[pb.RaftMember]:
         """The voting managers, this one included, as in the log."""
 
+    def may_vote(self, node_id: str) -> bool:
+        """Whether the node is a member, or this leader is adding it. If it stops, the quorum may be lost."""
+
     def reachable(self) -> frozenset[str]:
         """Node ids of the members that answer this leader (with itself); empty when not leading."""
 

@@ -58,6 +58,8 @@ class MembershipChanges:
     """Runs a call in the next round, when nothing else uses the core."""
     check_leads: Callable[[], None]
     """Raises NotLeader unless this manager leads."""
+    joining_ids: list[str] = field(init=False, default_factory=list)
+    """The managers for which `add` is running, once for each call."""
     _lock: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
 
     async def add(self, member: pb.RaftMember) -> None:
@@ -66,12 +68,14 @@ class MembershipChanges:
         known_address = self.core.members.get(member.node_id)
         if known_address == member.address:
             return
+        self.joining_ids.append(member.node_id)
         try:
             if known_address is None:
                 await self._catch_up(member)
             # A member with a new address is reached, and brought up to date, after the change.
             await self._change(pb.MembershipChange(action=pb.MembershipChange.ADD, member=member))
         finally:
+            self.joining_ids.remove(member.node_id)
             self.on_core(lambda: self.core.drop_learner(member.node_id))
 
     async def _catch_up(self, member: pb.RaftMember) -> None:

@@ -197,6 +197,9 @@ class RaftNode:
         """
         self._on_core(lambda: self.core.observe_generation(generation))
 
+    def may_vote(self, node_id: str) -> bool:
+        return node_id in self.core.members or node_id in self._changes.joining_ids
+
     def reachable(self) -> frozenset[str]:
         return self.core.answering() if self.core.state == LEADER else frozenset()
 

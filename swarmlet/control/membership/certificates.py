@@ -195,8 +195,7 @@ class CertificateAuthority:
     def _role_of(self, node: pb.Node) -> pb.NodeRole.ValueType:
         """Returns the role for the node's next certificate."""
         # A demoted manager keeps a manager's certificate for as long as the others may need its vote.
-        votes = any(manager.node_id == node.id for manager in self.managers())
-        return pb.NODE_ROLE_MANAGER if votes else node.spec.role
+        return pb.NODE_ROLE_MANAGER if self.consensus.may_vote(node.id) else node.spec.role
 
     async def _renew(
         self, node: pb.Node, role: pb.NodeRole.ValueType, csr_pem: bytes, feature_level: int

@@ -86,7 +86,7 @@ class Nodes(ControlBase):
     async def remove_node(self, request: pb.RemoveNodeRequest) -> pb.RemoveNodeResponse:
         def remove(transaction: Transaction) -> None:
             node = self._find_node(transaction.view, request.node_id)
-            if any(member.node_id == node.id for member in self.consensus.members):
+            if self.consensus.may_vote(node.id):
                 raise FailedPrecondition(
                     f"node {node.id} is a cluster manager and is a member of the raft cluster. "
                     "It must be demoted to worker before removal"

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
-from tests.e2e.lifecycle.daemons import WORKER, swarm_of
+from tests.e2e.lifecycle.daemons import MANAGER, WORKER, swarm_of
 from tests.e2e.lifecycle.search import play
 
 
@@ -31,6 +31,38 @@ async def test_one_manager_stays_if_all_are_demoted_at_once():
         assert isinstance(refusal, FailedPrecondition) or "not a swarm manager any more" in str(refusal)
         await daemons.until_settled()
         assert sum(daemons.manager(name) is not None for name in "ab") == 1
+
+
+@pytest.mark.parametrize("is_removed", [False, True], ids=["renews its certificate", "is removed"])
+async def test_a_node_that_is_demoted_just_before_it_gets_its_vote_stays_until_it_has_lost_it(
+    is_removed, monkeypatch
+):
+    async with swarm_of("a", "b") as daemons:
+        changes = daemons.manager("a").raft._changes
+        probe, has_answered, may_vote = changes.probe, asyncio.Event(), asyncio.Event()
+
+        async def probe_and_wait(managers):
+            answered = await probe(managers)
+            if daemons.ids["b"] in managers:
+                has_answered.set()
+                await may_vote.wait()
+            return answered
+
+        monkeypatch.setattr(changes, "probe", probe_and_wait)
+        await daemons.set_role("b", MANAGER)
+        await has_answered.wait()
+        await daemons.set_role("b", WORKER)
+
+        if is_removed:
+            with pytest.raises(FailedPrecondition, match="member of the raft cluster"):
+                await daemons.remove("b")
+        else:
+            swarm = daemons.running["b"].swarm
+            await swarm._renewer.renew()
+            assert swarm.identity.role == MANAGER
+
+        may_vote.set()
+        await daemons.until_settled()
 
 
 @pytest.mark.parametrize("hosts", [("0.0.0.0", "[::1]"), ("[::]", "127.0.0.1")])

@@ -52,6 +52,9 @@ class FakeConsensus:
     def node_id(self) -> str:
         return self._node_id
 
+    def may_vote(self, node_id: str) -> bool:
+        return any(member.node_id == node_id for member in self.members)
+
     def reachable(self) -> frozenset[str]:
         return frozenset(self.reached if self.is_leader else ())
 

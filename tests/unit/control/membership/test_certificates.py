@@ -197,7 +197,7 @@ async def test_a_demoted_manager_gets_a_manager_certificate_while_it_is_still_a_
     fixture = await an_office()
     node_id = await fixture.joined()
 
-    monkeypatch.setattr("tests.unit.control.fixtures.MANAGERS", [pb.ManagerAddress(node_id=node_id)])
+    monkeypatch.setattr(fixture.consensus, "members", [pb.RaftMember(node_id=node_id)])
     response = await fixture.authority.renew(fixture.peer(node_id), new_key_and_csr()[1])
     assert response.role == subject_of(leaf(response.certificate_pem))[1] == pb.NODE_ROLE_MANAGER
 
