@@ -33,6 +33,7 @@ import yaml
 
 from benchmarks.harness import Report, run
 from benchmarks.weather.clusters import CALL_ERRORS, call
+from swarmlet.monitoring.feed import LINGER_SECONDS
 from tests import docker_client
 from tests.clusters.docker_swarm import Swarm, fresh_swarm
 
@@ -190,6 +191,8 @@ async def _round(directory: Path, daemons: dict[str, Daemon]) -> AsyncIterator[t
         )
     token = await _new_token(directory, ours)
     yield "the dashboard's first view", OURS, await ours.cost_of(partial(_open_dashboard, token))
+    # Until then the daemon keeps the view up to date, which would count against what follows.
+    await asyncio.sleep(LINGER_SECONDS + 1)
     yield "a scrape of metrics", OURS, await ours.cost_of(_scrape)
 
 

@@ -38,7 +38,7 @@ PAUSE_SHARE: Final = 15
 POLL_SECONDS: Final = 1.0
 """The pause between looks at the group of managers, and at problems that only show after a while."""
 _RETRY_SECONDS: Final = 1.0
-_LINGER_SECONDS: Final = 10.0
+LINGER_SECONDS: Final = 10.0
 EVENTS_AT_ONCE: Final = 25
 SERVICES_AT_ONCE: Final = 10
 """How many are handled before other work gets a turn on the event loop: some 3 ms."""
@@ -56,7 +56,7 @@ class Feed(SharedPoller):
     """Streams the cluster's view as frames. Call `frames` for each browser tab. Not thread-safe."""
 
     def __init__(self, node: Node) -> None:
-        super().__init__(_LINGER_SECONDS)
+        super().__init__(LINGER_SECONDS)
         self._node = node
         self._view_model = ViewModel()
         self._era = ""
