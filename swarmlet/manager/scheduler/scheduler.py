@@ -77,7 +77,10 @@ class Scheduler:
     def keys(self, change: ObjectChange) -> Iterable[Key]:
         """Returns the scheduler's only key if the change may affect a pending task's placement; else none."""
         value = change.current
-        if isinstance(value, pb.Node | pb.Cluster) or _left_its_node(change):
+        has_new_settings = isinstance(value, pb.Cluster) and change.differs(
+            lambda cluster: (cluster.spec, cluster.recovery, cluster.feature_level)
+        )
+        if has_new_settings or isinstance(value, pb.Node) or _left_its_node(change):
             self._unplaceable.clear()
         elif isinstance(value, pb.Task | pb.Service):
             self._unplaceable.pop(value.service_id if isinstance(value, pb.Task) else value.id, None)

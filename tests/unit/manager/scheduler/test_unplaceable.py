@@ -38,7 +38,15 @@ def states_of(cluster, name):
     return [task.status.state for task in cluster.view.tasks.find("service", cluster.service(name).id)]
 
 
-def test_a_new_task_does_not_plan_them_again(cluster):
+@pytest.mark.parametrize("has_new_token", [False, True])
+def test_a_new_task_does_not_plan_them_again(cluster, has_new_token):
+    def rotate_token(tx):
+        with tx.edit(tx.view.cluster()) as changed:
+            changed.join_tokens.worker = "new"
+
+    if has_new_token:
+        cluster.commit(rotate_token)
+
     with mock.patch.object(scheduler, "_place", wraps=scheduler._place) as place:
         cluster.add(a_service("small", replicas=1))
         cluster.run(10)
