@@ -187,10 +187,21 @@ def _first_batch(context: PlanContext, slots: list[SlotUpdate]) -> list[SlotUpda
     serving = [slot for slot in slots if slot.progress is Progress.OUTDATED]
     idle = [slot for slot in slots if slot.progress is Progress.IDLE]
     broken = [slot for slot in idle if not context.spares(slot.task)]
-    if started or broken:
-        return [*started, *broken]
+    dead = [slot for slot in broken if not _may_yet_serve(context, slot.task)]
+    if started or dead:
+        return [*started, *dead]
+    size = context.update_config.parallelism or None
+    starting = sorted(broken, key=lambda slot: context.is_good(slot.task))[:size]
     unverified = [slot for slot in serving if not context.is_good(slot.task)]
-    return unverified or [*idle[: context.update_config.parallelism or None], *serving]
+    return starting or unverified or [*idle[:size], *serving]
+
+
+def _may_yet_serve(context: PlanContext, old: pb.Task) -> bool:
+    """Whether an old task that does not serve is still starting, and may be ready before its successor.
+
+    A budget counts such a replica as missing, so the update cannot leave it for later.
+    """
+    return context.is_up(old) and not (old.status.not_ready.is_overdue or context.budget.is_set)
 
 
 def _has_started(slot: SlotUpdate) -> bool:

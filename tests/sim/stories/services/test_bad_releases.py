@@ -64,6 +64,23 @@ async def test_retrying_a_bad_release_takes_down_no_further_replica(operator):
     assert (await operator.run(f"{WAITING_UPDATE} --image ok:2 web")).status == 0
 
 
+@story(on_workers, {"order": "stop-first"}, {"order": "start-first"})
+async def test_a_bad_release_costs_one_batch_of_replicas_that_were_still_starting(operator):
+    behaviours = {
+        "ok:1": Behaviour(start_seconds=3),
+        "bad:2": Behaviour(prepare_seconds=5, run_seconds=4, exit_code=1),
+    }
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda task: behaviours[task.spec.container_spec.image]
+    await operator.run(f"{CREATE} --replicas 3 --update-order {operator.case['order']} ok:1")
+    await asyncio.sleep(1)
+
+    result = await operator.run(f"{WAITING_UPDATE} --image bad:2 web")
+    await asyncio.sleep(2)
+
+    assert result.status == 1 and len(good_tasks(operator)) >= 2
+
+
 @story(on_workers)
 async def test_only_the_first_batch_of_an_update_is_held_and_at_most_for_ten_seconds(operator):
     await create(operator, "--replicas 4 --update-monitor 1m")
