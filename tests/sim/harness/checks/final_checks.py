@@ -121,7 +121,9 @@ def _excused(world: ClusterWorld, service: pb.Service) -> int:
     """Counts the slots that may lack a running task, by their restart policy or for lack of room."""
     slots: dict[object, list[pb.Task]] = {}
     for task in world.invariants.truth.view.tasks.find("service", service.id):
-        slots.setdefault(slot_key(task), []).append(task)
+        # A slot may keep tasks from before the service was scaled down, for their logs.
+        if task.desired_state != pb.TASK_STATE_REMOVE:
+            slots.setdefault(slot_key(task), []).append(task)
     given_up = sum(
         _may_give_up(service) and all(task.desired_state == pb.TASK_STATE_SHUTDOWN for task in tasks)
         for tasks in slots.values()

@@ -152,7 +152,9 @@ class ProjectOperator(Operator):
         await self._end_faults()
         await self._activate_nodes()
         await (self.deploy("--prune") if self.by_stack else self.up("--remove-orphans"))
-        if not self.ledger.is_served():
+        # After an allowed loss, the ledger follows the server that started last, which may be an orphan.
+        has_chosen_other_rows = self.ledger.is_loss_allowed and self.ledger.servers()
+        if not (self.ledger.is_served() or has_chosen_other_rows):
             self.world.invariants.violation("the database does not serve its rows although nothing is broken")
 
     # ---- steps

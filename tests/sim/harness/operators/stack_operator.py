@@ -220,7 +220,9 @@ class StackOperator(Operator):
             self.checker.check_serves(key, release, "status 0", is_calm=self._is_calm())
         for key, release in self._before.served.items():
             if f"service {STACK}_{key} runs its last good revision" in result.stderr and key in releases:
-                self.checker.check_serves(key, release, "the rollback", is_calm=self._is_calm())
+                # The failed command does not wait for replicas that the rollback adds again.
+                is_complete = self._is_calm() and f"{STACK}_{key} is scaled down" not in result.stderr
+                self.checker.check_serves(key, release, "the rollback", is_calm=is_complete)
 
     # ---- looking
 

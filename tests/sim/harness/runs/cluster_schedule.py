@@ -17,7 +17,8 @@ SERVICES_MAX = 4
 USERS = 2
 READERS = (2, 3, 4)
 """Users who only use the registers."""
-REGISTERS = ("blue", "red")
+REGISTERS = ("reg-a", "reg-b")
+"""No id has a hyphen, so none begins with one of these names."""
 
 
 def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
