@@ -70,7 +70,9 @@ class Runner:
 
     def __init__(self, lab, laptop, urls):
         self.lab, self.environment, self.checkout = lab, laptop.environment, laptop.directory / "shop"
-        (job,) = (block.text for block in blocks(ROOT / "docs/how-to/ci.md") if "stack deploy" in block.text)
+        texts = [block.text for block in blocks(ROOT / "docs/how-to/ci.md")]
+        (set_up,) = (text.partition("swarmlet compose up")[0] for text in texts if "pipx install" in text)
+        (job,) = (set_up + text for text in texts if "stack deploy" in text)
         self.script = re.sub(r"ssh://\S+", lambda _: urls.pop(0), job.replace("pipx install", ": "))
 
     def release(self, text, status):
