@@ -136,8 +136,6 @@ class PlanContext:
             return is_done(task)
         if service.last_good.kind != pb.SERVICE_KIND_UNKNOWN or is_periodic(task):
             return service.last_good.kind != pb.SERVICE_KIND_SERVER
-        if self.update_config.failure_action == pb.FAILURE_ACTION_CONTINUE:
-            return True
         keeps_all = self.budget.is_set and not self.budget.limit
         others = (other for other in self._good_tasks if keeps_all or slot_of(other) != slot_of(task))
         return not any(has_stayed_up(service, other, self.now) for other in others)

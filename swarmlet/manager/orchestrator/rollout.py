@@ -19,6 +19,7 @@ from swarmlet.api.updatestate import tolerates
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.replacement import Cause, ask_to_replace, ask_to_stop
+from swarmlet.manager.orchestrator.slot import TAKEOVER_WAIT
 from swarmlet.manager.orchestrator.slot_updates import (
     SlotUpdate,
     classify_slot,
@@ -184,24 +185,14 @@ def _awaits_readiness(slot: SlotUpdate) -> bool:
 def _first_batch(context: PlanContext, slots: list[SlotUpdate]) -> list[SlotUpdate]:
     """Returns the slots of the first batch. Before it has started, returns those that may form it."""
     started = [slot for slot in slots if _has_started(slot)]
+    started = [slot for slot in started if TAKEOVER_WAIT not in slot.waits] or started
     serving = [slot for slot in slots if slot.progress is Progress.OUTDATED]
     idle = [slot for slot in slots if slot.progress is Progress.IDLE]
     broken = [slot for slot in idle if not context.spares(slot.task)]
-    dead = [slot for slot in broken if not _may_yet_serve(context, slot.task)]
-    if started or dead:
-        return [*started, *dead]
-    size = context.update_config.parallelism or None
-    starting = sorted(broken, key=lambda slot: context.is_good(slot.task))[:size]
+    if started or broken:
+        return [*started, *broken]
     unverified = [slot for slot in serving if not context.is_good(slot.task)]
-    return starting or unverified or [*idle[:size], *serving]
-
-
-def _may_yet_serve(context: PlanContext, old: pb.Task) -> bool:
-    """Whether an old task that does not serve is still starting, and may be ready before its successor.
-
-    A budget counts such a replica as missing, so the update cannot leave it for later.
-    """
-    return context.is_up(old) and not (old.status.not_ready.is_overdue or context.budget.is_set)
+    return unverified or [*idle[: context.update_config.parallelism or None], *serving]
 
 
 def _has_started(slot: SlotUpdate) -> bool:

@@ -24,7 +24,7 @@ from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import fill, retire
 from swarmlet.manager.orchestrator.rollout import actions_at_rest, update_actions
 from swarmlet.manager.orchestrator.scale_down import surplus_slots
-from swarmlet.manager.orchestrator.slot import slot_actions, takeovers_left
+from swarmlet.manager.orchestrator.slot import TAKEOVER_WAIT, slot_actions, takeovers_left
 from swarmlet.manager.orchestrator.slot_updates import classify_slot
 from swarmlet.manager.orchestrator.tasks import mode_of, stop, was_assigned
 from swarmlet.manager.orchestrator.update_waits import wait_actions
@@ -37,7 +37,6 @@ from swarmlet.store.watch import ObjectChange
 
 NEW_SLOTS_PER_PASS_MAX = 2_000
 """Limits the duration of one pass. The remaining slots are created in the next pass."""
-_PARALLELISM = Wait("Another replica has to start before the next one stops.")
 
 ContextOf = Callable[[pb.Service], PlanContext]
 
@@ -181,7 +180,7 @@ def plan_slots(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconcile
         waits.append([])
         for action in slot_actions(context, slot):
             takeovers -= (is_takeover := isinstance(action, Act) and action.is_takeover)
-            actions.append(allowed := _PARALLELISM if is_takeover and takeovers < 0 else action)
+            actions.append(allowed := TAKEOVER_WAIT if is_takeover and takeovers < 0 else action)
             waits[-1] += [allowed] if isinstance(allowed, Wait) else []
         yield
     has_slot_acted = any(isinstance(action, Act) for action in actions)

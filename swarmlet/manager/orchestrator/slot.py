@@ -50,6 +50,8 @@ LEAVE_WAIT_MAX = timedelta(minutes=2)
 """How long a task that has to leave its node keeps serving while its successor is not ready."""
 STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
+TAKEOVER_WAIT = Wait("Another replica has to start before the next one stops.")
+"""What a prepared successor waits for while `takeovers_left` allows none."""
 
 _LEAVING_CAUSES = (pb.REPLACEMENT_CAUSE_DRAIN, pb.REPLACEMENT_CAUSE_CONSTRAINT)
 """After a failed successor, the old task stops if the budget allows it. A rebalance gives up instead, and
@@ -84,7 +86,8 @@ def takeovers_left(context: PlanContext, slots: Sequence[SlotTasks]) -> int:
     """Returns how many more old tasks may now stop before their successors run.
 
     The rollout already limits how many slots it begins at a time. But if the new image was missing, many
-    slots may be waiting for it, and all their tasks become prepared at once when the image appears.
+    slots may be waiting for it, and all their tasks become prepared at once when the image appears. Old
+    tasks that are still starting all get successors at once too, and may serve before those are prepared.
     """
     return (context.update_config.parallelism or len(slots)) - sum(
         _is_changing(context, slot) for slot in slots
@@ -92,7 +95,10 @@ def takeovers_left(context: PlanContext, slots: Sequence[SlotTasks]) -> int:
 
 
 def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
-    """Whether the slot is amid a stop-first takeover: no old task is up, and the new task is starting."""
+    """Whether the slot is amid a stop-first takeover: no old task is up, and the new task is starting.
+
+    A takeover in the first batch lasts until that batch has passed.
+    """
     # The new task may belong to an update that the current update has superseded.
     new = next(iter(slot.current or slot.outdated), None)
     if (
@@ -102,7 +108,8 @@ def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
     ):
         return False
     # A task that was not ready in time has failed, although it keeps running.
-    return _is_prepared(context, new) and is_starting(new) and not new.status.not_ready.is_overdue
+    is_unproven = is_starting(new) and not new.status.not_ready.is_overdue
+    return _is_prepared(context, new) and (is_unproven or (context.awaits_first_batch and bool(slot.current)))
 
 
 def _is_prepared(context: PlanContext, task: pb.Task) -> bool:

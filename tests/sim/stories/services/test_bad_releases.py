@@ -64,21 +64,40 @@ async def test_retrying_a_bad_release_takes_down_no_further_replica(operator):
     assert (await operator.run(f"{WAITING_UPDATE} --image ok:2 web")).status == 0
 
 
-@story(on_workers, {"order": "stop-first"}, {"order": "start-first"})
+@story(
+    on_workers,
+    {"flags": "", "start_seconds": 3},
+    {"flags": "--update-order start-first", "start_seconds": 3},
+    {"flags": "--max-unavailable 1", "start_seconds": 20},
+)
 async def test_a_bad_release_costs_one_batch_of_replicas_that_were_still_starting(operator):
-    behaviours = {
-        "ok:1": Behaviour(start_seconds=3),
-        "bad:2": Behaviour(prepare_seconds=5, run_seconds=4, exit_code=1),
-    }
+    good = Behaviour(start_seconds=operator.case["start_seconds"])
+    bad = Behaviour(prepare_seconds=5, run_seconds=4, exit_code=1)
     for host in operator.world.hosts.values():
-        host.engine.behaviour = lambda task: behaviours[task.spec.container_spec.image]
-    await operator.run(f"{CREATE} --replicas 3 --update-order {operator.case['order']} ok:1")
+        host.engine.behaviour = lambda task: good if task.spec.container_spec.image == "ok:1" else bad
+    await operator.run(f"{CREATE} --replicas 3 {operator.case['flags']} ok:1")
     await asyncio.sleep(1)
 
     result = await operator.run(f"{WAITING_UPDATE} --image bad:2 web")
-    await asyncio.sleep(2)
+    await asyncio.sleep(25)
 
     assert result.status == 1 and len(good_tasks(operator)) >= 2
+
+
+@story(on_workers, *({"slow_node": name} for name in ("w0", "w1", "w2")))
+async def test_one_slow_pull_does_not_delay_the_fix_of_replicas_that_never_start(operator):
+    start_as(operator, Behaviour(start_seconds=3600))
+    await operator.run(f"{CREATE} --replicas 3 hung:1")
+    await asyncio.sleep(10)
+    start_as(operator, Behaviour(prepare_seconds=3))
+    operator.world.hosts[operator.case["slow_node"]].engine.behaviour = lambda _: Behaviour(
+        prepare_seconds=200
+    )
+
+    await operator.run(f"{UPDATE} --image ok:1 web")
+
+    assert await operator.world.until(lambda: good_tasks(operator), 10)
+    assert await operator.world.until(lambda: state_of(operator) == pb.UPDATE_STATE_COMPLETED, 240)
 
 
 @story(on_workers)
