@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.networks import ENCRYPTED_OPTION
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_job
 from swarmlet.api.networks import short_names
@@ -357,7 +358,10 @@ def _networks(project: Project) -> dict[str, Any]:
         if network.get("driver", "bridge") == "bridge":
             # A bridge ends at its host.
             stack_networks[key].pop("driver", None)
-            if stack_networks[key].pop("driver_opts", None):
+            options = dict(stack_networks[key].pop("driver_opts", None) or {})
+            if ENCRYPTED_OPTION in options:
+                stack_networks[key]["driver_opts"] = {ENCRYPTED_OPTION: options.pop(ENCRYPTED_OPTION)}
+            if options:
                 project.findings.ignored.add("networks.driver_opts")
     for service in project.section("services").values():
         if mode := service.get("network_mode"):

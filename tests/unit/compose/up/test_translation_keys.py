@@ -79,6 +79,19 @@ def test_keys_that_are_meaningless_on_several_hosts_are_reported(tmp_path):
     assert translation.stack.networks[0].driver_configuration == pb.Driver(name="overlay")
 
 
+@pytest.mark.parametrize(("others", "ignored"), [("", []), (", parent: br0", ["networks.driver_opts"])])
+def test_a_network_without_a_driver_keeps_its_encryption(tmp_path, others, ignored):
+    text = f"""
+        services: {{web: {{image: web}}}}
+        networks: {{default: {{driver_opts: {{encrypted: ""{others}}}}}}}
+        """
+
+    translation = translated(tmp_path, text)
+
+    assert translation.ignored == ignored
+    assert translation.stack.networks[0].driver_configuration.options == {"encrypted": ""}
+
+
 @pytest.mark.parametrize(
     ("keys", "reason"),
     [
