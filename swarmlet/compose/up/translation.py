@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.api.networks import ENCRYPTED_OPTION
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_job
-from swarmlet.api.networks import short_names
+from swarmlet.api.networks import ENCRYPTED_OPTION, short_names
 from swarmlet.compose.build import service_contexts
 from swarmlet.compose.convert import (
     COMPLETED,
