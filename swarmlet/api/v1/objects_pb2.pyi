@@ -284,6 +284,8 @@ class _TaskCauseKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskCau
     """It was stopped because its node no longer meets its constraints."""
     TASK_CAUSE_KIND_NEVER_ASSIGNED: _TaskCauseKind.ValueType  # 4
     """It was stopped before a node had room for it."""
+    TASK_CAUSE_KIND_AWAITS_RETURN: _TaskCauseKind.ValueType  # 5
+    """It waits for a limited time, because the task before it may return with its node."""
     TASK_CAUSE_KIND_SECOND_SERVER: _TaskCauseKind.ValueType  # 160
     """It waits because another service's server uses its data, and is meant to keep running."""
 
@@ -298,6 +300,8 @@ TASK_CAUSE_KIND_MISPLACED: TaskCauseKind.ValueType  # 3
 """It was stopped because its node no longer meets its constraints."""
 TASK_CAUSE_KIND_NEVER_ASSIGNED: TaskCauseKind.ValueType  # 4
 """It was stopped before a node had room for it."""
+TASK_CAUSE_KIND_AWAITS_RETURN: TaskCauseKind.ValueType  # 5
+"""It waits for a limited time, because the task before it may return with its node."""
 TASK_CAUSE_KIND_SECOND_SERVER: TaskCauseKind.ValueType  # 160
 """It waits because another service's server uses its data, and is meant to keep running."""
 Global___TaskCauseKind: _TypeAlias = TaskCauseKind  # noqa: Y015

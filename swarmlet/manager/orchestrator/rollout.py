@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from datetime import timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.taskcause import has_cause
 from swarmlet.api.taskstate import ended_at, has_closed_port, is_ready, is_running, is_unhealthy
 from swarmlet.api.updatestate import tolerates
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
@@ -105,11 +106,7 @@ def advance(context: PlanContext, slots: list[SlotUpdate], cause: Cause) -> list
         if slot.progress is Progress.IDLE and context.spares(slot.task):
             slot.progress = Progress.OUTDATED
     waiting = [slot for slot in slots if slot.progress is Progress.OUTDATED]
-    # Tasks of a superseded release, and unready ones, are replaced before those that are known to work.
-    # Among equals, those come first that a drain would replace anyway.
-    waiting.sort(
-        key=lambda slot: (context.is_good(slot.task), is_ready(slot.task), not context.is_drained(slot.task))
-    )
+    waiting.sort(key=lambda slot: _worth(context, slot.task))
     actions: list[Action] = []
     places = context.update_config.parallelism or len(slots)
     for slot in slots:
@@ -138,6 +135,16 @@ def advance(context: PlanContext, slots: list[SlotUpdate], cause: Cause) -> list
             places -= 1
             actions += slot.waits
     return actions or [Wait()]
+
+
+def _worth(context: PlanContext, old: pb.Task) -> tuple[bool, bool, bool, int]:
+    """Returns a sort key by which the task that an update should replace first is lowest.
+
+    Tasks of a superseded release, and unready ones, come before those that are known to work. Among equals,
+    those come first that a drain would replace anyway, and then those of the latest, least proven release.
+    """
+    is_good = context.is_good(old)
+    return is_good, is_ready(old), not context.is_drained(old), 0 if is_good else -old.spec_version.index
 
 
 def settle_wait(context: PlanContext, slot: SlotUpdate) -> Wait | None:
@@ -197,8 +204,11 @@ def _first_batch(context: PlanContext, slots: list[SlotUpdate]) -> list[SlotUpda
 
 def _has_started(slot: SlotUpdate) -> bool:
     """Whether the slot has got the new revision, and can show whether that revision works."""
-    if slot.progress in (Progress.OUTDATED, Progress.IDLE) or slot.has_no_capacity:
+    if slot.progress in (Progress.OUTDATED, Progress.IDLE):
         return False
+    if slot.has_no_capacity:
+        # This wait is short, and another first batch would cost another replica.
+        return has_cause(slot.task.status, pb.TASK_CAUSE_KIND_AWAITS_RETURN)
     if not slot.slot.current:
         return ended_by_itself(slot.task)
     # An added replica may find room only after other replicas have been updated.

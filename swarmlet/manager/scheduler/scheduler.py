@@ -273,6 +273,7 @@ def _wait_for_absent(context: _Pass, task: pb.Task) -> Generator[Edit | None, No
     if reason := why_held(context.view, task) or why_not_replaceable(context.view, task):
         yield from _set_pending_reason(context, task, (reason, NODE_DOWN))
         return True
+    cause = pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_RETURN)
     for absent in absent_tasks(context.view, task):
         node = context.view.nodes.get(absent.node_id)
         if node is None:
@@ -282,7 +283,7 @@ def _wait_for_absent(context: _Pass, task: pb.Task) -> Generator[Edit | None, No
             reason = (
                 f"waits for {context.view.hostname(node.id)}, which is back, to report on the task before it"
             )
-            yield from _set_pending_reason(context, task, (reason, NODE_DOWN))
+            yield from _set_pending_reason(context, task, (reason, NODE_DOWN), cause)
             return True
         until = awaited_until(context.view, absent, node)
         if until is None:
@@ -295,7 +296,7 @@ def _wait_for_absent(context: _Pass, task: pb.Task) -> Generator[Edit | None, No
                 f"waits for {context.view.hostname(node.id)}, which is down and may still run the task "
                 f"before it; after {STAND_IN_DELAY.total_seconds():.0f}s it starts elsewhere"
             )
-            yield from _set_pending_reason(context, task, (reason, NODE_DOWN))
+            yield from _set_pending_reason(context, task, (reason, NODE_DOWN), cause)
             return True
     return False
 

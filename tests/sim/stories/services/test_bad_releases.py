@@ -100,6 +100,38 @@ async def test_one_slow_pull_does_not_delay_the_fix_of_replicas_that_never_start
     assert await operator.world.until(lambda: state_of(operator) == pb.UPDATE_STATE_COMPLETED, 240)
 
 
+@story(on_workers, {"is_lost_first": True}, {"is_lost_first": False})
+async def test_the_first_batch_waits_for_a_replica_whose_node_may_return(operator):
+    await create(operator, "--hostname web{{.Task.Slot}}")
+    (node,) = (task.node_id for task in operator.running() if task.slot == 1)
+    if operator.case["is_lost_first"]:
+        operator.world.crash(node, power=True)
+        assert await operator.world.until(lambda: len(good_tasks(operator)) == 2, 10)
+
+    await operator.run(f"{UPDATE} --image early:2 web")
+    if not operator.case["is_lost_first"]:
+        assert await operator.world.until(lambda: operator.images()["early:2"], 10)
+        operator.world.crash(node, power=True)
+
+    assert await operator.world.until(lambda: state_of(operator) == pb.UPDATE_STATE_PAUSED, 60)
+    assert len(good_tasks(operator)) == 2
+
+
+@story(on_workers)
+async def test_a_release_goes_first_to_the_replica_with_the_latest_unproven_release(operator):
+    await create(operator, "--update-monitor 1m")
+    await operator.run(f"{UPDATE} --image ok:2 web")
+    assert await operator.world.until(lambda: operator.images()["ok:2"] == 3, 30)
+    operator.crash_member(1)
+    await asyncio.sleep(1)
+    await operator.run(f"{UPDATE} --image early:3 web")
+    assert await operator.world.until(lambda: operator.images()["early:3"], 10)
+
+    result = await operator.run(f"{WAITING_UPDATE} --image early:4 web")
+
+    assert result.status == 1 and operator.images()["ok:2"] == 2
+
+
 @story(on_workers)
 async def test_only_the_first_batch_of_an_update_is_held_and_at_most_for_ten_seconds(operator):
     await create(operator, "--replicas 4 --update-monitor 1m")
