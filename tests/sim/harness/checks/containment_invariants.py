@@ -8,6 +8,8 @@ from swarmlet.api import pb
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
+MONITOR_SECONDS = 5
+
 
 class ContainmentChecker:
     """For one service with default update settings, whose `bad` images all fail within the monitor time."""
@@ -46,15 +48,27 @@ class ContainmentChecker:
         if not (is_good_and_running and was_wanted) or task.HasField("node_lost_at"):
             return
         tasks = self._view.tasks.find("service", task.service_id)
-        if any(
-            other.takes_place_of == task.id
-            and self._is_bad(other.spec)
-            and other.desired_state <= pb.TASK_STATE_RUNNING
+        bad = [
+            other
             for other in tasks
+            if self._is_bad(other.spec) and other.desired_state <= pb.TASK_STATE_RUNNING
+        ]
+        if any(
+            other.takes_place_of == task.id and not self._looks_no_better(task, other, bad) for other in bad
         ):
             self._sacrificed.add(task.slot)
         if len(self._sacrificed) > 1:
             self._violation(f"bad releases have stopped several good replicas ({sorted(self._sacrificed)})")
+
+    def _looks_no_better(self, good: pb.Task, successor: pb.Task, bad: list[pb.Task]) -> bool:
+        """Whether a good task is of a new release that has just started, while an older bad one still runs.
+
+        Nothing shows yet which of the two works.
+        """
+        seconds = successor.created_at.ToSeconds() - good.running_since.ToSeconds()
+        is_unproven = seconds < MONITOR_SECONDS and image_of(good.spec) not in self._verified
+        running = (task for task in bad if task.status.state == pb.TASK_STATE_RUNNING)
+        return is_unproven and any(task.spec_version.index < good.spec_version.index for task in running)
 
     def _is_bad(self, spec: pb.TaskSpec) -> bool:
         return image_of(spec).partition(":")[0] in self._bad
