@@ -193,6 +193,11 @@ def other_services_are_left_alone(record: Record) -> Verdicts:
             allowed = [old.settings]
             if key == MIGRATION and key in record.undone and not old.has_completed:
                 allowed.append(replace(old.settings, replicas=0))
+            # A global service's release is judged when a node first becomes eligible.
+            is_untried = old.settings.is_global and not record.before.placeable(old.settings)
+            is_undone = is_untried and old.settings.has("rolls_back") and not is_good(old.settings.image)
+            if record.exempts(Exempt.BAD_IMAGE, is_undone):
+                allowed.append(record.good[key])
             yield new.settings in allowed and is_kept, f"{_describe(key, new)}; it was {old.settings}"
 
 

@@ -123,7 +123,8 @@ class Past:
                 past.previous += past.fallbacks()
             # A canary that crashes late is rolled back after its deployment has ended.
             deployed = record.at_exit.services[key] if record.has_succeeded else service
-            if record.kind == "deploy" and deployed.settings in record.aims.get(key, ()):
+            is_skipped = record.status and record.lacks_dependency(key) and not _is_revised(record, key)
+            if record.kind == "deploy" and deployed.settings in record.aims.get(key, ()) and not is_skipped:
                 past.needs = record.needs[key]
             elif record.is_rollback and key in record.aims:
                 past.needs = past.needs_by_release.get(service.settings.release, past.needs)
@@ -156,7 +157,9 @@ class Past:
 
     def _add_change(self, record: Record, past: ServicePast, old: Service, new: Service) -> None:
         if old.revision != new.revision and (record.is_rollback or record.kind == "deploy"):
-            past.restored = new.settings if record.is_rollback else None
+            # A failed deployment may have returned to those settings by itself.
+            is_restored = record.is_rollback or new.settings == past.restored
+            past.restored = new.settings if is_restored else None
             if record.steps > 1:
                 self._files = {}
         amends_release = (
@@ -212,6 +215,11 @@ class Past:
             self.deployments.append({})
             self._files = files
         self.deployments[-1] = changed | self.deployments[-1]
+
+
+def _is_revised(record: Record, key: str) -> bool:
+    old = record.before.services.get(key)
+    return old is None or old.revision != record.after.services[key].revision
 
 
 def _may_lack_node(record: Record, service: Service) -> bool:
