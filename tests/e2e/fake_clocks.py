@@ -100,6 +100,10 @@ class Hosts(Daemons):
 
     def boot(self, *names: str, build: Path | None = None) -> None:
         """Starts their daemons, and waits until these answer. `build` has another release's package."""
+        if build is not None:
+            # Python imports only the first such module, and the release has its own.
+            with (build / "sitecustomize.py").open("a") as site:
+                site.write(_SITE)
         for name in names:
             self._builds[name] = build
             self.start(name, flags=("--dashboard-addr", "none"), build=build)
@@ -167,7 +171,7 @@ class Hosts(Daemons):
 
     def _environment(self, name: str, build: Path | None) -> dict[str, str]:
         return {
-            "PYTHONPATH": f"{self.directory / 'site'}:{build or ROOT}",
+            "PYTHONPATH": f"{build or ROOT}:{self.directory / 'site'}",
             "LD_PRELOAD": str(_LIBRARY),
             "FAKETIME_TIMESTAMP_FILE": str(self.directory / f"{name}.clock"),
             "FAKETIME_NO_CACHE": "1",

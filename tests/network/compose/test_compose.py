@@ -22,6 +22,7 @@ services:
     shm_size: 128m
     tmpfs: /scratch:size=1m,exec
     deploy: {replicas: 2, update_config: {monitor: 500ms}, placement: {max_replicas_per_node: 1}}
+    x-swarmlet: {pin_volumes: false}
     volumes:
       - ./app:/app
       - ./app.conf:/etc/app.conf:ro
