@@ -82,11 +82,15 @@ def test_a_new_overlay_avoids_the_subnets_of_hosts_and_engines(site):
         return {(each["node"], each["network"]) for each in site.problems() if each["kind"] == "overlap"}
 
     site.until(lambda: warned() == {(WORKER, "early"), (MANAGER, "chosen")}, "both overlaps are reported")
+    site.until(
+        lambda: any("10.0.2.101" in node.description.host_addresses for node in site.commands.nodes(MANAGER)),
+        "the new address is reported",
+    )
     site.swarmlet("network", "rm", "early", "chosen")
     site.swarmlet("network", "create", "-d", "overlay", "--attachable", "other")
 
-    # Past the /16 around the manager's new address, and past the network of the worker's engine.
-    assert site.subnet("other") == IPv4Network("10.1.1.0/24")
+    # Past the /16 around the manager's new address, and past the cloud networks that usually follow it.
+    assert site.subnet("other") == IPv4Network("10.57.0.0/24")
 
 
 def test_a_conflicting_network_reports_the_conflict_and_does_not_affect_other_networks(site):
