@@ -196,8 +196,9 @@ class TaskChecker:
 
     def _note_replacement(self, old: pb.Task, new: pb.Task) -> None:
         service, replacements = self._services.get(new.service_id), self._replacements[new.service_id]
-        if new.id in replacements and new.status.state > pb.TASK_STATE_RUNNING and facts.is_wanted(old):
-            self._outlived.add(replacements[new.id].old_id)
+        if new.status.state > pb.TASK_STATE_RUNNING and facts.is_wanted(old):
+            others = self._in_slot[slot_of(new)].values()
+            self._outlived.update(other.id for other in others if other.sequence < new.sequence)
         if not facts.is_wanted(new) or new.status.state == pb.TASK_STATE_RUNNING:
             replacements.pop(new.id, None)
         elif new.id in replacements:
