@@ -198,7 +198,7 @@ class TaskChecker:
         service, replacements = self._services.get(new.service_id), self._replacements[new.service_id]
         if new.status.state > pb.TASK_STATE_RUNNING and facts.is_wanted(old):
             others = self._in_slot[slot_of(new)].values()
-            self._outlived.update(other.id for other in others if other.sequence < new.sequence)
+            self._outlived.update(other.id for other in others if _revision(other) != _revision(new))
         if not facts.is_wanted(new) or new.status.state == pb.TASK_STATE_RUNNING:
             replacements.pop(new.id, None)
         elif new.id in replacements:

@@ -152,10 +152,19 @@ class ProjectOperator(Operator):
         await self._end_faults()
         await self._activate_nodes()
         await (self.deploy("--prune") if self.by_stack else self.up("--remove-orphans"))
+        await self._choose_copy()
         # After an allowed loss, the ledger follows the server that started last, which may be an orphan.
         has_chosen_other_rows = self.ledger.is_loss_allowed and self.ledger.servers()
         if not (self.ledger.is_served() or has_chosen_other_rows):
             self.world.invariants.violation("the database does not serve its rows although nothing is broken")
+
+    async def _choose_copy(self) -> None:
+        """Follows the last command's advice, if an accepted move has left a volume on two nodes."""
+        if advice := re.search(r"swarmlet volume claim (\S+) NODE", self.outcomes[-1].result.stderr):
+            for engine in self.ledger.engines:
+                if advice[1] in engine.volumes and engine.volumes[advice[1]].data == self.ledger.rows:
+                    await self.command(f"volume claim {advice[1]} {engine.hostname}")
+                    return
 
     # ---- steps
 
