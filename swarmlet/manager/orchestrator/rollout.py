@@ -20,7 +20,7 @@ from swarmlet.api.updatestate import tolerates
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.replacement import Cause, ask_to_replace, ask_to_stop
-from swarmlet.manager.orchestrator.slot import TAKEOVER_WAIT
+from swarmlet.manager.orchestrator.slot import TAKEOVER_WAIT, is_changing
 from swarmlet.manager.orchestrator.slot_updates import (
     SlotUpdate,
     classify_slot,
@@ -192,7 +192,9 @@ def _awaits_readiness(slot: SlotUpdate) -> bool:
 def _first_batch(context: PlanContext, slots: list[SlotUpdate]) -> list[SlotUpdate]:
     """Returns the slots of the first batch. Before it has started, returns those that may form it."""
     started = [slot for slot in slots if _has_started(slot)]
-    started = [slot for slot in started if TAKEOVER_WAIT not in slot.waits] or started
+    if any(TAKEOVER_WAIT in slot.waits for slot in started):
+        # Only those that have taken over count: the others may need what a held takeover would free.
+        started = [slot for slot in started if is_changing(context, slot.slot)] or started
     serving = [slot for slot in slots if slot.progress is Progress.OUTDATED]
     idle = [slot for slot in slots if slot.progress is Progress.IDLE]
     broken = [slot for slot in idle if not context.spares(slot.task)]

@@ -90,11 +90,11 @@ def takeovers_left(context: PlanContext, slots: Sequence[SlotTasks]) -> int:
     tasks that are still starting all get successors at once too, and may serve before those are prepared.
     """
     return (context.update_config.parallelism or len(slots)) - sum(
-        _is_changing(context, slot) for slot in slots
+        is_changing(context, slot) for slot in slots
     )
 
 
-def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
+def is_changing(context: PlanContext, slot: SlotTasks) -> bool:
     """Whether the slot is amid a stop-first takeover: no old task is up, and the new task is starting.
 
     A takeover in the first batch lasts until that batch has passed.

@@ -96,8 +96,21 @@ async def test_one_slow_pull_does_not_delay_the_fix_of_replicas_that_never_start
 
     await operator.run(f"{UPDATE} --image ok:1 web")
 
-    assert await operator.world.until(lambda: good_tasks(operator), 10)
+    assert await operator.world.until(lambda: len(good_tasks(operator)) == 2, 20)
     assert await operator.world.until(lambda: state_of(operator) == pb.UPDATE_STATE_COMPLETED, 240)
+
+
+@story(on_workers)
+async def test_the_first_batch_does_not_wait_for_a_budget_that_a_held_replica_uses_up(operator):
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda task: Behaviour(start_seconds=8 if task.slot == 3 else 3600)
+    await operator.run(f"{CREATE} --replicas 3 --max-unavailable 1 hung:1")
+    await asyncio.sleep(5)
+    start_as(operator, Behaviour(prepare_seconds=5))
+
+    await operator.run(f"{UPDATE} --image ok:1 web")
+
+    assert await operator.world.until(lambda: state_of(operator) == pb.UPDATE_STATE_COMPLETED, 90)
 
 
 @story(on_workers, {"is_lost_first": True}, {"is_lost_first": False})
