@@ -433,8 +433,10 @@ class Convergence:
         """Sets how long the slot's task has run and must still run, or notes that it has yet to start."""
         task = slot.task
         if is_running(task):
-            # A finished rollout has already monitored its tasks.
-            is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
+            # A finished rollout has already monitored its tasks, but not added replicas that started later.
+            status = service.update_status
+            is_later = 0 < status.completed_at.ToNanoseconds() < task.running_since.ToNanoseconds()
+            is_watched = self._has_rolled and status.state not in ROLLING and not (failed or is_later)
             slot.running_seconds = self._running_seconds(task, now)
             slot.left_seconds = 0 if is_watched else max(0.0, monitor_of(service) - slot.running_seconds)
         elif not is_terminal(task.status.state):

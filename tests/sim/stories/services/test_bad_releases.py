@@ -146,6 +146,15 @@ async def test_a_release_goes_first_to_the_replica_with_the_latest_unproven_rele
 
 
 @story(on_workers)
+async def test_a_wait_monitors_the_replicas_that_a_rollback_has_only_added(operator):
+    await run_all(
+        operator, f"{CREATE} --replicas 3 early:1", "service scale web=0", "service rollback -d web"
+    )
+
+    assert (await operator.run("service wait --wait-timeout 30s web")).status == 1
+
+
+@story(on_workers)
 async def test_only_the_first_batch_of_an_update_is_held_and_at_most_for_ten_seconds(operator):
     await create(operator, "--replicas 4 --update-monitor 1m")
 
