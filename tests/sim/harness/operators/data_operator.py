@@ -180,11 +180,11 @@ class DataOperator(StackOperator):
         await self.world.until(lambda: not is_moving(self._claim()), SETTLE_SECONDS)
         claim, holders = self._claim().spec, self._holders()
         # Until the first write after a move, its source has all writes too.
-        holders = [name for name in holders if self._engines()[name].volumes[VOLUME].mark is None] or holders
+        current = [name for name in holders if self._engines()[name].volumes[VOLUME].mark is None]
         if holders and (
-            claim.released or claim.node_id not in self.world.hosts or claim.hostname not in holders
+            claim.released or claim.node_id not in self.world.hosts or claim.hostname not in current
         ):
-            await self.claim(holders[0], force=True)
+            await self.claim((current or holders)[0], force=True)
 
     # ---- looking
 
