@@ -515,8 +515,13 @@ def failed_deployment_with_the_flag_is_undone(record: Record) -> Verdicts:
     if not (record.may_be_undone and has_cause):
         return
     for key, aim in releases:
-        new = record.after.services[key]
+        old, new = record.before.services[key], record.after.services[key]
+        if old.revision == new.revision:
+            # A failed dependency has kept it from being deployed.
+            continue
+        has_completed = old.finished_slots(record.before.time) and not old.running
         runs_once = key in (MIGRATION, SEED) or aim.has("job", "global_job", "one_shot")
+        runs_once |= bool(has_completed) and not (old.settings.has_port or old.settings.has("route"))
         is_refused = record.may_be_refused and new.settings.image == aim.image
         if not (runs_once or record.exempts(Exempt.REFUSED_ROLLBACK, is_refused)):
             yield new.settings.image in {origin.image for origin in record.origins[key]}, _describe(key, new)
