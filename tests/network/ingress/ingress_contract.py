@@ -76,7 +76,8 @@ async def test_the_server_sees_the_client_address_if_the_port_preserves_the_sour
 async def test_one_port_of_a_client_reaches_the_same_task_through_two_nodes(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red", preserves_source=True))
 
-    with from_port(built, 40_000, "one") as first, from_port(built, 40_000, "two") as second:
+    # Below the ephemeral ports, one of which an earlier connection may still hold.
+    with from_port(built, 21_000, "one") as first, from_port(built, 21_000, "two") as second:
         for connection in (first, second, first):
             assert again(connection) == ("red", built.client.host.address)
 
