@@ -16,6 +16,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from time import monotonic
+from typing import NoReturn
 
 from benchmarks.agents import CLUSTER, Credentials, node_names, now
 from benchmarks.member import Clock
@@ -64,6 +65,7 @@ class Member(Manager):
             state=state,
             keystore=keystore,
             just_locked=lambda: None,
+            read_own_logs=_refuse_logs,
             identity=lambda: identity,
             advertise_addr=address,
             now=now,
@@ -194,6 +196,10 @@ async def until(true: Callable[[], bool], *, look_seconds: float = POLL_SECONDS)
         while not true():  # noqa: ASYNC110 - looking seldom costs less than hearing of every change
             await asyncio.sleep(look_seconds)
     return monotonic()
+
+
+def _refuse_logs(_subscription: pb.LogSubscription) -> NoReturn:
+    raise NotImplementedError("the benchmark's managers run no tasks")
 
 
 def _free_port() -> int:

@@ -15,7 +15,6 @@ import pytest
 STATUS_INCOMPLETE = 3
 
 
-@pytest.mark.slow
 def test_the_scale_benchmark_creates_and_changes_services(tmp_path: Path) -> None:
     """It builds a leader by hand, so a change of the manager can break it unseen."""
     measured = figures(tmp_path, "scale", "--nodes", "5", "--services", "2", "--tasks", "10")
