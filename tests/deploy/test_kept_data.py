@@ -167,7 +167,7 @@ def test_a_renamed_database_service_is_refused_without_remove_orphans(shop):
     shop.check("2")
 
 
-def test_a_server_with_an_unpinned_database_is_removed_only_once_the_database_has_moved(shop):
+def test_a_server_with_a_stacks_database_is_removed_only_once_the_database_has_moved(shop):
     client = shop.client
     (client.directory / "stack.yaml").write_text(STACK)
     client.swarmlet("stack deploy --resolve-image never --detach=false -c stack.yaml old")
@@ -177,12 +177,12 @@ def test_a_server_with_an_unpinned_database_is_removed_only_once_the_database_ha
 
     said = client.swarmlet(f"node rm --uninstall {home}", 1)
 
-    assert f"service old_db would start on another node, without its volume old_data on {home}" in said
+    assert f"{home} has the only current copy of the pinned volume old_data" in said
     assert shop.sql("old_db", "SELECT count(*) FROM uploads") == ["500"]
 
     copies = client.swarmlet("volume ls --format '{{.Name}} {{.Node}} {{.Claim}}'").splitlines()
     for name, node, *claim in (line.split() for line in copies if line.startswith(("old_", "shop_"))):
-        if node == home and (claim or name == "old_data"):
+        if node == home and claim:
             client.swarmlet(f"volume move {name} {target}")
     client.swarmlet(f"node rm --uninstall {home}")
 
