@@ -44,6 +44,8 @@ sysconfig.get_config_vars()
 for module in (os, select, signal, socket, time):
     for name in filter(re.compile("|".join(LINUX.split())).fullmatch, dir(module)):
         delattr(module, name)
+# As Python defines it without sched_getaffinity.
+os.process_cpu_count = os.cpu_count
 # These would look for a real Mac's libraries.
 psutil, *_ = map(importlib.import_module, ["psutil", "shutil", "urllib.request", "uuid"])
 sys.modules["pyroute2"] = None
