@@ -60,6 +60,7 @@ def first_boot(root, seed, name):
     files["/etc/ssh/ssh_host_ed25519_key.pub"] = given["ssh_keys"]["ed25519_public"], 0o644
     files["/usr/local/bin/date"] = DATE, 0o755
     files["/etc/cloud/cloud.cfg"] = "", 0o644
+    files["/root/.config/pip/pip.conf"] = "[global]\nno-index = true\nfind-links = /srv/wheels\n", 0o644
     # Guests share the kernel too.
     files["/usr/local/sbin/modprobe"] = files["/usr/local/sbin/sysctl"] = "#!/bin/sh\n", 0o755
     for path, (text, mode) in files.items():
