@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import signal
-import sys
 import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +13,7 @@ from swarmlet.install.wheels import Wheel
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.playbook_swarm import why_not
-from tests.deploy.wheels import build_wheel
+from tests.deploy.wheels import build_wheel, pack_requirements
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import restic
 from tests.pebble import machine_address
@@ -46,11 +44,11 @@ SHOP = {
     "image/version": "built\n",
     "site/page": "first\n",
 }
-PACKAGES = [path for path in sys.path if Path(path).name == "site-packages"]
-BY_HAND = f"""
+# With Debian's Python, as 0.1 needs os.memfd_create, which some other builds lack.
+BY_HAND = """
     mkdir -p /opt/old; tar -xC /opt/old; cd /opt/old
-    {sys.executable} -m venv --without-pip /opt/swarmlet
-    printf '%s\\n' /opt/old {" ".join(PACKAGES)} >$(echo /opt/swarmlet/lib/*/site-packages)/old.pth
+    /usr/bin/python3 -m venv /opt/swarmlet; /opt/swarmlet/bin/pip install -q --no-deps /srv/wheels/*.whl
+    echo /opt/old >$(echo /opt/swarmlet/lib/*/site-packages)/old.pth
     program=/opt/swarmlet/bin/swarmlet
     printf '#!/opt/swarmlet/bin/python\\nfrom swarmlet.__main__ import main\\nmain()\\n' >$program
     chmod +x $program; ln -s $program /usr/local/bin/
@@ -61,6 +59,7 @@ BY_HAND = f"""
 
 def by_hand_with_0_1(client, manager, worker):
     """Returns the user who upgrades."""
+    pack_requirements(client.machines.directory / "wheels")
     for name in NODES:
         client.sh(name, BY_HAND, sources.archive("753d5de", "swarmlet", "packaging"))
     client.swarmlet(f"context create prod root@{manager}")
