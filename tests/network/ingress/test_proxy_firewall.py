@@ -232,7 +232,9 @@ def test_a_host_without_docker_user_gets_no_rules_until_it_has_the_chain(tmp_pat
         assert scene.open_paths() == paths(4, 6)
         assert not scene.shell("iptables-save; ip6tables-save") and not scene.network.errors()
 
-        scene.iptables("-N DOCKER-USER", "-A DOCKER-USER -j REJECT")
+        # The jump can appear after a probe's handshake, and an open connection ignores ICMP errors.
+        reset = "-A DOCKER-USER -p tcp -j REJECT --reject-with tcp-reset"
+        scene.iptables("-N DOCKER-USER", reset, "-A DOCKER-USER -j REJECT")
         until(lambda: not scene.open_paths())
         for damage in ("-F INPUT", "-I INPUT -j ACCEPT", "-F SWARMLET-PROXY"):
             scene.iptables(damage)
