@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -30,24 +30,20 @@ CONTAINER_COUNTS = (10, 40, 100)
 BALANCERS = ("ipvs", "nftables")
 
 
-def thread_statistics() -> dict[Path, tuple[int, int]]:
-    """Returns the nanoseconds that each thread of the machine has run, and how often it was woken."""
-    statistics = {}
-    for path in Path("/proc").glob("[0-9]*/task/*/schedstat"):
-        with suppress(OSError):
-            nanoseconds, _, wakeups = map(int, path.read_text().split())
-            statistics[path] = nanoseconds, wakeups
-    return statistics
+def machine_statistics() -> tuple[int, int]:
+    """Returns the nanoseconds that all threads of the machine have run, and how often they were woken.
+
+    The processors' counters include threads and programs that have ended, unlike a sum over /proc's threads.
+    """
+    rows = [line.split() for line in Path("/proc/schedstat").read_text().splitlines()]
+    processors = [row for row in rows if row[0].startswith("cpu")]
+    return sum(int(row[7]) for row in processors), sum(int(row[9]) for row in processors)
 
 
 async def idle_minute() -> dict[str, int]:
-    before = thread_statistics()
+    before = machine_statistics()
     await asyncio.sleep(60)
-    after = thread_statistics()
-    nanoseconds, wakeups = (
-        sum(values[column] - before.get(path, (0, 0))[column] for path, values in after.items())
-        for column in range(2)
-    )
+    nanoseconds, wakeups = (end - start for start, end in zip(before, machine_statistics(), strict=True))
     return {"million instructions": round(nanoseconds / 1e6), "wake-ups": wakeups}
 
 
