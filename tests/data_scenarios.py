@@ -5,7 +5,6 @@
 
 DATA_STORIES = (
     "tests/network/volumes/test_data_safety.py",
-    "tests/examples/test_django.py",
     "tests/twin",
     "tests/deploy/test_migration.py",
 )

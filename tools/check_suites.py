@@ -16,7 +16,7 @@ from tests.data_scenarios import DATA_STORIES
 from tools.durations import cases_in
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
-ELSEWHERE = frozenset({"vagrant", "vms"})
+ELSEWHERE = frozenset({"examples", "vagrant", "vms"})
 """These run only on demand."""
 ON_DEMAND = "only with -m "
 """How `tests/conftest.py` begins the reason for a test that nobody asked for."""

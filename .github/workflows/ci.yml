@@ -33,7 +33,6 @@ jobs:
           - browser engine
           - deploy
           - e2e torture
-          - examples
           - fuzz sim unit
           - ipvs
           - network

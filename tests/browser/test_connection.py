@@ -115,6 +115,7 @@ async def test_a_page_notices_a_silent_manager_and_its_return(browser: Browser, 
         page.errors.clear()
 
 
+@pytest.mark.slow
 async def test_the_page_of_a_demoted_manager_raises_no_alarm_and_fails_over(
     browser: Browser, monkeypatch
 ) -> None:

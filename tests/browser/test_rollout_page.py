@@ -31,6 +31,7 @@ async def assert_accessible(page: Page) -> None:
         await page.show_as(width=1400)
 
 
+@pytest.mark.slow
 async def test_an_update_shows_its_old_new_and_healthy_tasks_and_what_it_waits_for(
     browser: Browser, lab: Commands, tmp_path
 ) -> None:
@@ -102,6 +103,7 @@ async def test_a_drain_stays_the_reason_of_a_move_when_the_node_is_active_again(
     lab.swarmlet("service", "rm", "mover")
 
 
+@pytest.mark.slow
 async def test_after_a_failover_the_pages_say_which_task_moved_from_where_and_why(
     browser: Browser, lab: Commands
 ) -> None:

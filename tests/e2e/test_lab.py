@@ -270,6 +270,7 @@ def test_status_works_while_everything_is_dead(lab: Commands) -> None:
 SAVING = "trap 'echo saved >>$0; exit 1' TERM; echo started >>$0; sleep 600 & wait"
 
 
+@pytest.mark.slow
 def test_a_lab_starts_with_its_services_after_a_stop_or_a_reboot(short_tmp: Path) -> None:
     with running_lab("--managers", "3") as lab:
         log = short_tmp / "log"

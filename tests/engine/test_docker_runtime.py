@@ -402,6 +402,7 @@ async def test_following_an_idle_log_can_be_cancelled(daemon: Daemon) -> None:
         await following
 
 
+@pytest.mark.slow
 async def test_many_containers_start_at_once(daemon: Daemon) -> None:
     runtime = daemon()
 

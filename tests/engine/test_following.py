@@ -32,6 +32,7 @@ def serving(text):
     return f"CMD {json.dumps(['sh', '-c', script])}"
 
 
+@pytest.mark.slow
 async def test_a_push_is_rolled_out_and_a_broken_one_is_rolled_back(
     engine_url, tmp_path, monkeypatch, record_property
 ):

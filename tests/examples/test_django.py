@@ -8,7 +8,7 @@ from urllib3 import encode_multipart_formdata
 
 from tests.examples import images, story
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(1500)]
 
 TOKEN = "t" * 32
 MIGRATION = """

@@ -90,6 +90,7 @@ def state(node):
     return node.swarmlet("system", "info", "--format", "{{.Swarm.LocalNodeState}}").strip()
 
 
+@pytest.mark.slow
 def test_a_host_that_was_removed_from_the_swarm_fails_the_run_until_it_has_left(daemons):
     leader, removed = a_swarm(daemons, "manager1", "manager2")
     leader.swarmlet("node", "rm", "--force", "manager2")
@@ -103,6 +104,7 @@ def test_a_host_that_was_removed_from_the_swarm_fails_the_run_until_it_has_left(
     assert members(leader) == {"manager1", "manager2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--limit", "manager3")], ids=["all hosts", "only the new one"])
 def test_nobody_joins_while_the_managers_are_in_two_swarms(daemons, options):
     for name in ("manager1", "manager2"):
@@ -124,6 +126,7 @@ def test_a_worker_of_another_swarm_fails_the_run(daemons):
     assert "manager3 is not in the swarm of manager1" in output
 
 
+@pytest.mark.slow
 def test_a_worker_joins_over_ipv6(daemons):
     try:
         socket.create_server(("::1", 2377), family=socket.AF_INET6).close()
@@ -139,6 +142,7 @@ def test_a_worker_joins_over_ipv6(daemons):
     assert members(leader) == {"manager1", "manager2"}
 
 
+@pytest.mark.slow
 def test_the_last_manager_is_removed_only_with_all_workers(daemons):
     a_swarm(daemons, "manager1", "manager2", "manager3")
     inventory = Inventory(daemons, ["manager1"], ["manager2", "manager3"])
@@ -150,6 +154,7 @@ def test_the_last_manager_is_removed_only_with_all_workers(daemons):
     inventory.check_removal("managers,workers", status=0)
 
 
+@pytest.mark.slow
 def test_the_last_manager_is_not_removed_in_favour_of_a_manager_of_another_swarm(daemons):
     a_swarm(daemons, "manager1", "manager3")
     a_swarm(daemons, "manager2")

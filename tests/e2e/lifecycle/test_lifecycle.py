@@ -71,7 +71,7 @@ async def test_a_manager_that_listens_on_all_addresses_is_joined_in_either_famil
         assert daemons.running["w"].swarm.is_connected
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [*(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1)), 2])
 async def test_random_membership_changes_keep_the_quorum(seed):
     log = []
     try:

@@ -73,6 +73,7 @@ def test_a_killed_manager_restarts_locked_and_keeps_its_tasks_when_unlocked(daem
     assert not [text for text in hidden if text.encode() in reported]
 
 
+@pytest.mark.slow
 def test_a_reset_manager_drops_an_unlock_key_that_the_other_managers_have_lost(daemons: Daemons) -> None:
     first, second, third = (daemons.ready(name) for name in ("manager1", "manager2", "manager3"))
     first.swarmlet("swarm", "init", "--autolock")
@@ -112,6 +113,7 @@ def test_a_reset_manager_drops_an_unlock_key_that_the_other_managers_have_lost(d
     third.until(opens, "the swarm's key on the reset manager")
 
 
+@pytest.mark.slow
 def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_new_one(
     daemons: Daemons,
 ) -> None:

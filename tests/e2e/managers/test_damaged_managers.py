@@ -9,6 +9,8 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.node.state.keys import ManagerKeys
@@ -81,6 +83,7 @@ def test_a_sole_manager_that_lost_writes_starts_only_after_force_new_cluster(dae
     create_configs(node, "manager1", "later", 1)
 
 
+@pytest.mark.slow
 def test_a_sole_manager_without_its_log_can_be_reset_and_restored(daemons: Daemons) -> None:
     (node,) = swarm_of(daemons, 1)
     create_configs(node, "manager1", "c", 1)
@@ -111,6 +114,7 @@ def test_a_manager_that_lost_writes_catches_up_and_votes_after_a_reset(daemons: 
     assert configs(second) == written
 
 
+@pytest.mark.slow
 def test_a_manager_stops_if_the_others_lost_committed_writes_and_can_restore_them(
     daemons: Daemons,
 ) -> None:
@@ -141,6 +145,7 @@ def test_a_manager_stops_if_the_others_lost_committed_writes_and_can_restore_the
     first.until(lambda: "Is Manager: false" in second.swarmlet("system", "info"), "the other one a worker")
 
 
+@pytest.mark.slow
 def test_an_old_manager_that_returns_at_a_new_address_sets_its_log_aside(daemons: Daemons) -> None:
     first, _ = swarm_of(daemons, 2)
     daemons.kill("manager2")

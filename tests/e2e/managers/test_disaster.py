@@ -54,6 +54,7 @@ def test_force_new_cluster_keeps_the_survivors_state_tokens_and_tasks(disposable
     lab.create("written-alone")
 
 
+@pytest.mark.slow
 def test_old_managers_that_come_back_are_workers_of_the_new_cluster(disposable_lab: Commands) -> None:
     lab = disposable_lab
     lab.use_live_manager()
@@ -87,6 +88,7 @@ def test_old_managers_that_come_back_are_workers_of_the_new_cluster(disposable_l
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_is", ["lost", "well"])
 def test_a_new_manager_joins_a_forced_single_manager_cluster(daemons: Daemons, other_is: str) -> None:
     first = daemons.ready("manager1")

@@ -103,6 +103,7 @@ def test_concurrent_promotions_and_demotions_converge_to_the_desired_roles(group
         assert status == 0 or re.search("|".join(ROLE_CONFLICTS), output), (words, output)
 
 
+@pytest.mark.slow
 def test_a_manager_learns_of_its_demotion_although_all_managers_in_its_log_are_gone(group: Commands) -> None:
     away, *others = MANAGERS
     group.lab("kill", away)
@@ -163,6 +164,7 @@ def test_a_lost_manager_is_demoted_and_removed_and_notified_when_it_returns(grou
     _join_again(group, lost, ask)
 
 
+@pytest.mark.slow
 def test_a_manager_demoted_while_off_returns_as_a_worker_at_any_address(
     group: Commands,
 ) -> None:
@@ -182,6 +184,7 @@ def test_a_manager_demoted_while_off_returns_as_a_worker_at_any_address(
         _until_managers(group, MANAGERS, ask=ask)
 
 
+@pytest.mark.slow
 def test_a_manager_rejoins_after_all_others_were_replaced_while_it_was_off(group: Commands) -> None:
     off = next(name for name in MANAGERS if name != group.leader())
     replaced = [name for name in MANAGERS if name != off]
@@ -206,6 +209,7 @@ def test_a_manager_rejoins_after_all_others_were_replaced_while_it_was_off(group
     _until_managers(group, MANAGERS, ask=off)
 
 
+@pytest.mark.slow
 def test_a_manager_that_leaves_without_quorum_warns_that_it_remains_a_voter(group: Commands) -> None:
     leaves, *others = MANAGERS
     group.lab("kill", *others)
@@ -239,6 +243,7 @@ def test_a_leader_that_leaves_hands_over_and_is_removed_from_raft(group: Command
     _join_again(group, leader, other)
 
 
+@pytest.mark.slow
 def test_an_unreachable_manager_fails_to_join_and_is_no_raft_member(
     group: Commands, daemons: Daemons
 ) -> None:
@@ -254,6 +259,7 @@ def test_an_unreachable_manager_fails_to_join_and_is_no_raft_member(
     assert _members(group, "manager1") == set(MANAGERS)
 
 
+@pytest.mark.slow
 def test_managers_with_new_addresses_are_found_even_if_only_one_keeps_its_address(group: Commands) -> None:
     leader = group.leader()
     stays, moves = (name for name in MANAGERS if name != leader)
@@ -277,6 +283,7 @@ def test_managers_with_new_addresses_are_found_even_if_only_one_keeps_its_addres
     _until_managers(group, MANAGERS, ask=stays)
 
 
+@pytest.mark.slow
 def test_joining_nodes_and_workers_are_notified_of_a_lost_quorum(group: Commands, daemons: Daemons) -> None:
     token = group.swarmlet("swarm", "join-token", "-q", "worker", node="manager1").strip()
     joiner = daemons.ready("manager1")

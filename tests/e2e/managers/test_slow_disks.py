@@ -59,6 +59,7 @@ def test_slow_syncs_keep_the_leader_and_still_allow_a_failover(daemons: Daemons,
     assert "the disk is slow" in daemons.log("manager1")
 
 
+@pytest.mark.slow
 def test_a_swarm_is_created_and_joined_on_slow_disks(daemons: Daemons) -> None:
     first, *others = (daemons.ready(name) for name in daemons.nodes)
 

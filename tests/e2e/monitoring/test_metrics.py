@@ -66,6 +66,7 @@ def test_a_real_prometheus_shows_every_metric_and_reflects_failures(daemons: Dae
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.engine
 @pytest.mark.root
 @pytest.mark.timeout(240)

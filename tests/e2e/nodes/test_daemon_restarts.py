@@ -33,6 +33,7 @@ def test_a_restart_moves_no_task_even_if_the_leader_changes_meanwhile(lab: Comma
     assert {task["ID"] for task in lab.tasks("web", running=False)} == before
 
 
+@pytest.mark.slow
 def test_a_daemon_that_does_not_come_back_is_down_after_its_grace_period(daemons: Daemons) -> None:
     manager = daemons.ready("manager1")
     manager.swarmlet("swarm", "init")

@@ -169,6 +169,7 @@ def test_a_root_rotation_survives_the_loss_of_the_leader_that_began_it(served: C
     assert task_ids(served) == tasks
 
 
+@pytest.mark.slow
 def test_a_rotation_waits_for_a_node_that_is_down_and_lets_others_join(
     served: Commands, daemons: Daemons
 ) -> None:
@@ -277,6 +278,7 @@ def test_certificates_are_renewed_before_expiry_without_disruption(daemons: Daem
     again.swarmlet("service", "rm", "written-afterwards")
 
 
+@pytest.mark.slow
 def test_a_lone_manager_whose_certificate_expired_while_off_recovers_by_itself(
     daemons: Daemons,
 ) -> None:

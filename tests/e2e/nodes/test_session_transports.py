@@ -19,6 +19,7 @@ async def join_without_daemons(address: str, token: str, count: int) -> list[str
     return [(await join(address, token, timeout_seconds=60))[0].node_id for _ in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_sessions_switch_from_grpc_to_the_stream_transport_and_back_with_no_node_going_down(
     healthy_lab: Commands,

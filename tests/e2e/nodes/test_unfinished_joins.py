@@ -68,6 +68,7 @@ def test_an_interrupted_join_removes_its_node_entry(daemons, leader, number):
     check_nothing_is_in_the_way(leader)
 
 
+@pytest.mark.slow
 def test_a_failed_join_of_an_unreachable_manager_removes_its_node_and_tasks(daemons, leader):
     leader.swarmlet("service", "create", "-d", "--mode", "global", "--no-resolve-image", *SLEEPER)
     joiner = daemons.ready("manager2")

@@ -32,6 +32,7 @@ def revisions(lab, node):
     return lines.splitlines()
 
 
+@pytest.mark.slow
 def test_revision_authors_survive_failover_restarts_and_the_loss_of_all_managers(tmp_path):
     with running_lab("--managers", "3", "--workers", "0") as lab:
         leader = lab.leader()

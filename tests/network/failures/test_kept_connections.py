@@ -8,7 +8,7 @@ from swarmlet.network.connections.resets import REPEAT_SECONDS
 from tests.network import kept_lab
 from tests.network.kept_lab import NODES, TARGET, running_idle_connection_lab
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
 
 ENTRY, AWAY = NODES[0], NODES[-1]
 
@@ -71,13 +71,11 @@ def test_the_leaders_power_loss_ends_the_connections_of_its_tasks_and_no_others(
     kept_lab.power_loss_ends_the_connections_of_its_tasks_and_no_others(lab, "leader")
 
 
-@pytest.mark.slow
 def test_a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab):
     with lab.heartbeats("1s"):
         kept_lab.a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab)
 
 
-@pytest.mark.slow
 def test_connections_end_on_both_sides_if_the_only_task_stays_unreachable(lab):
     lab.until_healthy()
 

@@ -69,7 +69,8 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
     ],
 )
 def test_known_fault_schedules_violate_no_invariant(kind: str, seeds: str) -> None:
-    known = search("--kind", kind, "--seeds", seeds, "--jobs", "2")
+    # Further processes take longer to start than a few seeds to play, so only one kind tries them.
+    known = search("--kind", kind, "--seeds", seeds, "--jobs", "2" if kind == "raft" else "1")
 
     assert known.returncode == 0, known.stdout + known.stderr
 

@@ -1,6 +1,7 @@
 """Every command against every kind of data storage, with real commands on a simulated swarm.
 
-A new command that deploys, drains or removes gets a line in ACTS.
+A new command that deploys, drains or removes gets a line in ACTS. To play every cell of the table, use
+`-m "slow or not slow"`.
 """
 
 from __future__ import annotations
@@ -196,12 +197,15 @@ ACTS = {
     "removed, compose up in another folder": ("R---R.-", DOWN, up(project="store")),
     "compose up in another folder": ("-----R-", up(project="store")),
 }
-CASES = [
-    (act, place, outcome)
-    for act, (outcomes, *_) in ACTS.items()
-    for place, outcome in zip(PLACES, outcomes, strict=True)
-    if outcome != NOT_TRIED
-]
+
+
+def cases():
+    """Yields every cell of the table. Those that repeat an outcome in their line are marked as slow."""
+    for act, (outcomes, *_) in ACTS.items():
+        for column, (place, outcome) in enumerate(zip(PLACES, outcomes, strict=True)):
+            if outcome != NOT_TRIED:
+                marks = [pytest.mark.slow] if outcome in outcomes[:column] else []
+                yield pytest.param(act, place, outcome, id=f"{act}-{place}", marks=marks)
 
 
 async def play(steps, place, directory):
@@ -227,7 +231,7 @@ def verdict_of(operator):
     return KEPT if ledger.is_served() and not operator.outcomes[-1].result.status else "not served"
 
 
-@pytest.mark.parametrize(("act", "place", "expected"), CASES, ids=[f"{a}-{p}" for a, p, _ in CASES])
+@pytest.mark.parametrize(("act", "place", "expected"), list(cases()))
 def test_a_command_keeps_the_data_or_warns_or_refuses_before_any_change(act, place, expected, tmp_path):
     files = {**PLACES[place], **(GLOBAL if act.startswith("global") else {})}
 
