@@ -126,7 +126,6 @@ def test_a_worker_of_another_swarm_fails_the_run(daemons):
     assert "manager3 is not in the swarm of manager1" in output
 
 
-@pytest.mark.slow
 def test_a_worker_joins_over_ipv6(daemons):
     try:
         socket.create_server(("::1", 2377), family=socket.AF_INET6).close()
@@ -154,7 +153,6 @@ def test_the_last_manager_is_removed_only_with_all_workers(daemons):
     inventory.check_removal("managers,workers", status=0)
 
 
-@pytest.mark.slow
 def test_the_last_manager_is_not_removed_in_favour_of_a_manager_of_another_swarm(daemons):
     a_swarm(daemons, "manager1", "manager3")
     a_swarm(daemons, "manager2")

@@ -114,7 +114,6 @@ def test_a_manager_that_lost_writes_catches_up_and_votes_after_a_reset(daemons: 
     assert configs(second) == written
 
 
-@pytest.mark.slow
 def test_a_manager_stops_if_the_others_lost_committed_writes_and_can_restore_them(
     daemons: Daemons,
 ) -> None:

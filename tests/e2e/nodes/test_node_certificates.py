@@ -169,7 +169,6 @@ def test_a_root_rotation_survives_the_loss_of_the_leader_that_began_it(served: C
     assert task_ids(served) == tasks
 
 
-@pytest.mark.slow
 def test_a_rotation_waits_for_a_node_that_is_down_and_lets_others_join(
     served: Commands, daemons: Daemons
 ) -> None:

@@ -69,8 +69,10 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
     ],
 )
 def test_known_fault_schedules_violate_no_invariant(kind: str, seeds: str) -> None:
-    # Further processes take longer to start than a few seeds to play, so only one kind tries them.
-    known = search("--kind", kind, "--seeds", seeds, "--jobs", "2" if kind == "raft" else "1")
+    # Further processes take longer to start than the quick seeds to play.
+    jobs = "2" if (kind, seeds) in MORE_SEEDS else "1"
+
+    known = search("--kind", kind, "--seeds", seeds, "--jobs", jobs)
 
     assert known.returncode == 0, known.stdout + known.stderr
 

@@ -200,11 +200,15 @@ ACTS = {
 
 
 def cases():
-    """Yields every cell of the table. Those that repeat an outcome in their line are marked as slow."""
-    for act, (outcomes, *_) in ACTS.items():
-        for column, (place, outcome) in enumerate(zip(PLACES, outcomes, strict=True)):
+    """Yields every cell of the table. In each line, all cells but one per outcome are marked as slow."""
+    for line, (act, (outcomes, *_)) in enumerate(ACTS.items()):
+        cells = list(zip(PLACES, outcomes, strict=True))
+        # The choice rotates from line to line, so that the default tests cover every place.
+        start = line % len(cells)
+        default_places = {outcome: place for place, outcome in cells[start:] + cells[:start]}
+        for place, outcome in cells:
             if outcome != NOT_TRIED:
-                marks = [pytest.mark.slow] if outcome in outcomes[:column] else []
+                marks = [] if place == default_places[outcome] else [pytest.mark.slow]
                 yield pytest.param(act, place, outcome, id=f"{act}-{place}", marks=marks)
 
 
