@@ -3,8 +3,6 @@
 They are real but for their runtime, whose tasks are timers. Each has a certificate of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -65,7 +63,7 @@ class TimedLink(ManagerClient):
     sent_at = math.inf
 
     @asynccontextmanager
-    async def session(self) -> AsyncGenerator[LinkSession, None]:
+    async def session(self) -> AsyncGenerator[LinkSession]:
         async with super().session() as session:
             yield _TimedSession(session, self)
 

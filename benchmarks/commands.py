@@ -5,8 +5,6 @@ secrets, configs and networks; a stack has 20 services. A figure is the median o
 and for the daemon without its idle share. The worst ratio comes first. Docker's side needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -3,8 +3,6 @@
 Compose's time includes `docker build`. Both wait for a health check that runs each second. Needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -8,8 +8,6 @@ alone. In a container: our resolver and Docker's. All ways take turns of a few m
 Each round makes new connections.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ The engine that answers must be in no swarm: for the time of the measurement it 
 swarm of one. Where none answers one is started, with root.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -11,8 +11,6 @@ longer, so it has fewer rounds. Needs root, and Debian's docker.io, iptables and
 iproute2; without them, or with --docker-rounds 0, Swarmlet is measured alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """A manager that does not lead, in a process of its own, for `leader`. Its first line says its address."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

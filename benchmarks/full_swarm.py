@@ -7,8 +7,6 @@ one idle worker with 15, 44 and 150 tasks.
 The outage after a node's loss is split into `STEPS`, as the first manager and its published ports see them.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

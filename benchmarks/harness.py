@@ -5,8 +5,6 @@ line, prints what it found and makes the exit status say whether all targets wer
 A part whose peer or tool is missing is reported as not measured: `Report.unless_missing`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@ service. They are namespaces, so no engine is counted. QEMU's clock advances by 
 instruction, so the time that all threads have run counts their instructions, the kernel's threads included.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ Its agents are in another (`agents`), where a thousand of them do not take from 
 they would not take in earnest. They speak to it as nodes do, with TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random
@@ -84,7 +82,7 @@ class Leader(Member):
         """The id of a node for each time that it was called down."""
 
     @asynccontextmanager
-    async def leading(self, nodes: int, managers: int = 1) -> AsyncGenerator[Control, None]:
+    async def leading(self, nodes: int, managers: int = 1) -> AsyncGenerator[Control]:
         """Leads a cluster that knows so many nodes, with other managers in processes of their own."""
         await self.start()
         await self.wait_until_leading(TIMEOUT_SECONDS)
@@ -165,7 +163,7 @@ class Leader(Member):
     @asynccontextmanager
     async def _nodes_in(
         self, module: str, count: str, *arguments: str, dials: bool
-    ) -> AsyncGenerator[asyncio.subprocess.Process, None]:
+    ) -> AsyncGenerator[asyncio.subprocess.Process]:
         process = await asyncio.create_subprocess_exec(
             *(
                 sys.executable,

@@ -6,8 +6,6 @@ send requests to, and count those that are told to stop too early. A line on the
 answered with the counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json
@@ -104,7 +102,7 @@ class Node(asyncio.Protocol):
             try:
                 await self._hold_session()
                 pause_seconds = agent.BACKOFF_SECONDS_MIN
-            except (OSError, TimeoutError, SwarmletError):
+            except OSError, TimeoutError, SwarmletError:
                 pause_seconds = min(2 * pause_seconds, agent.BACKOFF_SECONDS_MAX)
             await asyncio.sleep(pause_seconds * self._rng.uniform(0.5, 1.0))
 

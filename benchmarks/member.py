@@ -6,8 +6,6 @@ manager's heartbeats, and everything else it has to do, would suffer. What the m
 itself made the loop's thread wait, because others had the processors, is told apart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

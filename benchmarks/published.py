@@ -4,8 +4,6 @@ Some hundred services publish a port each, and some more are on an overlay. Then
 replicas is updated, a few at a time, and at last another leader tells all nodes everything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

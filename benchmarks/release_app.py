@@ -3,8 +3,6 @@
 gunicorn imports it. Run as a program, it is a server without a graceful shutdown.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

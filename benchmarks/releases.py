@@ -6,8 +6,6 @@ use kept connections. If such a connection closes without a response, the reques
 browser, and counted apart. Needs root, and `pip install gunicorn`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib.util

@@ -11,8 +11,6 @@ machine itself made it wait, because others had the processors, is told apart.
 leader's processor time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 The processor time is that of the program, not of the daemon that it asks.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -7,8 +7,6 @@ is sent one, and while a manager that was away takes one up in the place of an o
 state; and that nobody begins an election meanwhile.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

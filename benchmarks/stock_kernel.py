@@ -1,7 +1,5 @@
 """Runs a benchmark under QEMU in Debian's stock kernel, which has IPVS."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

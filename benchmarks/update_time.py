@@ -4,8 +4,6 @@ Each has three managers with an engine of their own. The same client sends both 
 API, in turns. An update is over when its status says so, and only its six tasks run. Needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

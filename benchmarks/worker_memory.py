@@ -3,8 +3,6 @@
 Needs root and what `lab up --hosts` needs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 

@@ -6,8 +6,6 @@ the median of the turns, and p99 is that of all calls. `--against` adds an earli
 Docker's side needs root, and Debian's docker.io, iptables and iproute2.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -3,8 +3,6 @@
 `0.2.0+1358.g927326a` is commit 927326a, the 1,358th. pip orders such versions by that number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import subprocess

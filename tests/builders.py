@@ -5,8 +5,6 @@ whatever sorts by id is stable. Everything is plain data: no I/O, a fixed clock,
 seeded random generator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

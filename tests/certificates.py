@@ -1,7 +1,5 @@
 """Certificates as public authorities issue them: a root, an intermediate, and leaves."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address

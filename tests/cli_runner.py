@@ -3,8 +3,6 @@
 Starting Python takes longer than most commands do, and the tests run thousands of them.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

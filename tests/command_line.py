@@ -1,7 +1,5 @@
 """Parses `swarmlet` command lines without running them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

@@ -1,7 +1,5 @@
 """Settings, markers and hooks for all tests."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import os

@@ -4,8 +4,6 @@
 programs, and of this machine's files only /tmp and the lab's directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import functools

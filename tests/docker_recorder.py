@@ -1,7 +1,5 @@
 """Runs the real `docker` client against a fake engine, which records its create and update requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

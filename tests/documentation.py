@@ -11,8 +11,6 @@ command. A "not run" comment before the title skips the whole page:
 A block whose first line is a comment with a file name provides that file to later commands.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A port for a server that is started later."""
 
-from __future__ import annotations
-
 import random
 import socket
 

@@ -4,8 +4,6 @@ A host on another Debian (`tests.debians`) sees neither the checkout nor this ma
 /tmp, so the copies are there until this process ends. All of this also works for hosts on the machine's disk.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import json

@@ -4,8 +4,6 @@ with running_knot(address) as knot, running_pebble(address, resolver=knot.server
     swarmlet("secret", "create", "dns", "-", input=knot.credentials)
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import secrets

@@ -1,7 +1,5 @@
 """A mock of the Docker Engine API on a Unix socket, whose responses each test configures."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -9,8 +9,6 @@
 Requests pass a proxy, which counts the orders, and lets a test answer in the authority's place.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

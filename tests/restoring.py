@@ -1,7 +1,5 @@
 """Restores the small state machines of tests: collects a snapshot's bytes and applies them at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

@@ -4,8 +4,6 @@ A worker runs whole files, because their tests share what they start. With `--di
 that share a lab or an engine also stay together, so that it is started once and not by every worker.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -5,8 +5,6 @@ controllers, so a second agent adopts tasks as it would adopt containers. It use
 so it works on a virtual clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -162,7 +160,7 @@ class SimulatedRuntime:
 
     async def image_call(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+    ) -> AsyncGenerator[pb.ImageAnswer]:
         """Supports only `inspect`, and has every image."""
         assert call.HasField("inspect"), call
         yield pb.ImageAnswer(facts=pb.ImageFacts(exists=True), is_done=True)

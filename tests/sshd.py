@@ -1,7 +1,5 @@
 """OpenSSH for tests: a server on loopback, and a client that reads nothing of the user's own."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

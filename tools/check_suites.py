@@ -5,8 +5,6 @@
 REPORTS is a directory with pytest's JUnit reports of these suites, by default of all.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path

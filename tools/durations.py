@@ -5,8 +5,6 @@
 With `--store` it also writes the times to tests/durations.json, by which later runs start the longest first.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -3,8 +3,6 @@
 python tools/generate_api.py [--check]
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

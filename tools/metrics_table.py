@@ -1,7 +1,5 @@
 """Writes the table in docs/reference/metrics.md from the catalogue: `python -m tools.metrics_table`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmlet.node.metrics.catalogue import Metric, Scope, all_metrics

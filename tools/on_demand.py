@@ -5,8 +5,6 @@ of the checkout's content. The suites need root and what `.ci/run --on-demand` i
 test has failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -5,8 +5,6 @@ refused, is said here; whether a flag exists is asked of the command line, and w
 of `deploy` count is asked of `stack config`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ mkdocs.yml names it. The command line's pages are made of its own definitions wh
 site is built, so that there is nothing to keep up to date.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The image has no user. So the box has a second disk, from which cloud-init makes
 public keys in the file KEYS. Vagrant replaces these at its first login.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

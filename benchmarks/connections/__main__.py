@@ -4,8 +4,6 @@ Prints a table in Markdown, row by row; details go to the standard error. Needs 
 Traefik, and Debian's docker.io, nftables, busybox-static, postgresql, redis-tools and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

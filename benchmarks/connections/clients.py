@@ -7,8 +7,6 @@ A client is *busy* (calls all the time), *idle* (calls once more, late), *waitin
 or *fresh* (busy, with a new connection for each call). After an error it connects again, as programs do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The acts of the measurement, and what must hold for the clients in each."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 Every answer names the node. A request may ask that its answer be held back for some seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

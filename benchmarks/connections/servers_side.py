@@ -1,7 +1,5 @@
 """Two measurements without the clients: a dead worker's lock, and the cost of resetting many connections."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import select

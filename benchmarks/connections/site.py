@@ -1,7 +1,5 @@
 """Three managers with the services of the measurement, and the clients that call them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -4,8 +4,6 @@ Prints a table in Markdown, row by row; details go to the standard error. Needs 
 docker.io, nftables, strace, busybox-static and postgresql.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

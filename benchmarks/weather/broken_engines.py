@@ -1,7 +1,5 @@
 """Conditions in which an engine is half alive: slow to start, or with a disk that cannot be written."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

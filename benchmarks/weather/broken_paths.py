@@ -1,7 +1,5 @@
 """Conditions in which requests must avoid a node, and those in which the probes must leave it alone."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """A lab of Swarmlet and a swarm of Docker behind one interface: Docker's API and its command line."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

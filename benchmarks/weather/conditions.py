@@ -1,7 +1,5 @@
 """The rows of the table: what is done to a cluster, and what must hold of Swarmlet then."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """The condition in which a replica crashes while the only manager is off."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from time import monotonic

@@ -1,7 +1,5 @@
 """The condition in which a node cannot reach the leader, but reaches all other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """Judges the rows, and writes them as a table in Markdown."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Only for Swarmlet: Docker's routing mesh needs IPVS, which not every kernel has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess
@@ -66,7 +64,7 @@ async def requests(nodes: Sequence[Node]) -> AsyncIterator[list[Request]]:
         try:
             async with session.get(f"http://{node.address}:{PORT}/", raise_for_status=True) as response:
                 served_by = (await response.text()).strip()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             served_by = ""
         made.append(Request(sent_at, node.name, served_by))
 

@@ -1,7 +1,5 @@
 """Observes one condition on one system: what ran before and after it, and what its clients saw."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

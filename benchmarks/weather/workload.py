@@ -4,8 +4,6 @@ A node has a replica without data, a task of a global service, one of a running 
 restarted, and PostgreSQL with a volume.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable

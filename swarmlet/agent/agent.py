@@ -4,8 +4,6 @@ The node makes one and runs it for as long as the node is in a swarm. It never w
 reports, and the dispatcher writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -286,7 +284,7 @@ class Agent:
             redirected = False
             try:
                 await self._hold_session()
-            except (NotFound, AlreadyExists):
+            except NotFound, AlreadyExists:
                 raise
             except NotLeader as error:
                 redirected = bool(error.leader_address) and not was_redirected

@@ -1,7 +1,5 @@
 """Decides when an agent reports its wall-clock time to the leader, which lists nodes with clock skew."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import datetime

@@ -5,8 +5,6 @@ A notice counts while its sender repeats it, so silence always leads back to the
 that has a leader neither sends nor listens.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
@@ -172,7 +170,7 @@ class _Receiver(Connection):
             for message in self._frames.feed(data):
                 self._notice = pb.CrashNotice.FromString(message)
                 self._expires_at = asyncio.get_running_loop().time() + EXPIRY_SECONDS
-        except (BrokenFrame, DecodeError):
+        except BrokenFrame, DecodeError:
             self.abort()
 
 

@@ -1,7 +1,5 @@
 """Diagnoses this node's networks when a manager requests a report. The agent makes one per session."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The agent's extension points. `node` fills them with the router of `https` and the dumps of `backups`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """A session as a gRPC stream, as `manager.grpc` serves it; translates gRPC's errors to Swarmlet's."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

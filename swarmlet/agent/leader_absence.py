@@ -1,7 +1,5 @@
 """Tracks for how long the node has been without a leader, for the parts of the agent that then act alone."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -3,8 +3,6 @@
 `manager_client` implements it, and the tests have an in-memory implementation.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol

@@ -5,8 +5,6 @@ slow manager slows the reading and nothing piles up. A hung engine would block a
 the runtime is pinged meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -80,9 +78,7 @@ class LogPublisher:
             log.debug("log subscription ended", subscription=subscription.id, error=str(error))
 
     @asynccontextmanager
-    async def reading(
-        self, subscription: pb.LogSubscription
-    ) -> AsyncGenerator[AsyncIterator[pb.LogBatch], None]:
+    async def reading(self, subscription: pb.LogSubscription) -> AsyncGenerator[AsyncIterator[pb.LogBatch]]:
         """Reads the logs of the subscription's tasks within the block. It needs no session."""
         lines: _Lines = asyncio.Queue(QUEUE_LINES_MAX)
         reading = asyncio.create_task(self._read_all(subscription, lines))

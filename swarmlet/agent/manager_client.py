@@ -10,8 +10,6 @@ late, the agent sends a heartbeat through the other managers. It returns to the 
 the leader again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random
@@ -203,7 +201,7 @@ class ManagerClient:
             raise Unavailable(SESSION_ENDED) from None
 
     @asynccontextmanager
-    async def _dispatcher(self) -> AsyncGenerator[Any, None]:
+    async def _dispatcher(self) -> AsyncGenerator[Any]:
         """Yields a dispatcher stub, whose calls can be awaited whatever its type says.
 
         Calls outside the session must wait for a connection: the manager that requested them is not notified
@@ -245,7 +243,7 @@ class ManagerClient:
             return False
 
     @asynccontextmanager
-    async def session(self) -> AsyncGenerator[LinkSession, None]:
+    async def session(self) -> AsyncGenerator[LinkSession]:
         """Opens a session with one manager; see `link.ManagerLink`."""
         address = self._choose()
         self._present, self._leader, self._calls_address = address, "", ""

@@ -4,8 +4,6 @@ The scheduler's figures go to the leader, which does not store them. A nearly fu
 stored, so they are reported at once when they begin, and seldom afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

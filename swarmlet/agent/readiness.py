@@ -4,8 +4,6 @@ Used by the agent. Slow responses and short outages, such as a restart of the en
 response ends an outage: an engine that is starting accepts connections long before it responds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial
@@ -106,7 +104,7 @@ class Readiness:
             return
         try:
             await self._send(pb.AgentMessage(not_ready=self._report(reason=self.reason)))
-        except (NotFound, AlreadyExists):
+        except NotFound, AlreadyExists:
             raise
         except (SwarmletError, TimeoutError) as error:
             log.debug("could not tell the managers that this node is not ready", error=repr(error))

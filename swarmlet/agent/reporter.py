@@ -4,8 +4,6 @@ Filled by the task machines, emptied by confirmations. A new session begins with
 everything that is not confirmed, so nothing is lost with a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 Made by the agent for each session. Every call has a stream of its own, and ends with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import aclosing
@@ -126,7 +124,7 @@ class RequestHandler:
             elif work.is_transfer:
                 await self._closing.run_shielded(responses.aclose())
 
-    async def _responses(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+    async def _responses(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer]:
         """Yields the request's responses, tagged with its id. An error becomes a refusal."""
         try:
             if len(self._under_way) > AT_ONCE_MAX:
@@ -143,7 +141,7 @@ class RequestHandler:
             log.exception("a manager's call failed", call=work.call.WhichOneof("call"))
             yield pb.AgentAnswer(call_id=work.call.id, refusal=f"it failed: {error!r}")
 
-    async def _responses_of(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+    async def _responses_of(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer]:
         """Carries out the request according to its kind, and yields the responses."""
         match work.call.WhichOneof("call"):
             case "exec":
@@ -174,7 +172,7 @@ class RequestHandler:
             case _:
                 raise FailedPrecondition("the node's version of Swarmlet does not support this")
 
-    async def _execute(self, work: _Work) -> AsyncGenerator[pb.ExecOutput, None]:
+    async def _execute(self, work: _Work) -> AsyncGenerator[pb.ExecOutput]:
         """Runs a command in a task, or starts a one-off task; yields start, output and exit code."""
         requested = work.call.exec
         machine = self._worker.machine(requested.task_id)

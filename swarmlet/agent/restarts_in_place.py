@@ -3,8 +3,6 @@
 The leader says in advance which tasks may be restarted in place: see `Task.restart_permit`.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple

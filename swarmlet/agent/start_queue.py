@@ -7,8 +7,6 @@ A step may hang, as on NFS or a log server. The queue cannot know which of its w
 lets all of them pass while as many steps are overdue as it has permits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import AsyncIterator, Callable

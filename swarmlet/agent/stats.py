@@ -1,7 +1,5 @@
 """Measures the tasks' resource usage: on request, and regularly for services that autoscale by CPU use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import suppress
@@ -29,7 +27,7 @@ _Seen = tuple[float, Usage]
 """The loop's time of a measurement, and its result."""
 
 
-async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[list[pb.TaskStats], None]:
+async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[list[pb.TaskStats]]:
     """Yields the usage of the requested tasks that run here, after 1 s; with follow, every second."""
     before: dict[str, _Seen] = {}
     while True:

@@ -1,7 +1,5 @@
 """The agent's side of a session over a framed TLS stream, which large swarms use instead of gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -5,8 +5,6 @@ restart of the daemon, but not a reboot. A reboot ends the tasks, and other task
 addresses.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -16,8 +16,6 @@ Some waits have no limit, because giving up could run a task twice. Each wait th
 reason into the task's status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Each node keeps its own history in memory, and is queried only while a user view
 costs the leader nothing at other times, and survives a change of leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from array import array

@@ -1,7 +1,5 @@
 """Wraps a session's connection: records when the last message arrived, and reports unreachable managers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 

@@ -4,8 +4,6 @@ Driven by the agent with `Assignments`; owns the task machines, the journal and 
 configs, which it keeps in memory only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

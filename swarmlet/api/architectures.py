@@ -1,7 +1,5 @@
 """The names of processor architectures. Engines report the kernel's names; images have Go's."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _GO_NAMES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv6l": "arm", "armv7l": "arm", "i686": "386"}

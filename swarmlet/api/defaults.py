@@ -4,8 +4,6 @@ Specs are stored as they were given, because updates compare them and a later re
 defaults. Docker shows the same ones.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 ACME_DIRECTORIES = {

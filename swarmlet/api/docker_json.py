@@ -16,8 +16,6 @@ left out unless Docker's field has no omitempty. An `always` message that is abs
 and one that is empty look the same in JSON; reading gives the absent one.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math
@@ -308,7 +306,7 @@ def _read_float(value: object, path: str, *, is_single: bool) -> float:
     try:
         # The shortest form of the largest number is a little above it, and is rounded here.
         struct.pack("<f" if is_single else "<d", value)
-    except (OverflowError, struct.error):
+    except OverflowError, struct.error:
         raise _expected(path, "a smaller number") from None
     if not math.isfinite(value):
         raise _expected(path, "a number")

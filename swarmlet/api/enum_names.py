@@ -4,8 +4,6 @@ The one place that knows them, in JSON, flags, filters and what people read. Imp
 command needs it.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import TYPE_CHECKING, TypeVar

@@ -4,8 +4,6 @@ Each has its gRPC code and its HTTP status. The text of an error is what the use
 what was wrong, where, and what to do.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, ClassVar
 
 from swarmlet.api.wire import TOO_OLD

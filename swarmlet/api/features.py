@@ -7,8 +7,6 @@ other, once all managers know the next (`manager.features`). What is new is used
 entry on, and a version that does not know the level stops there, instead of diverging.
 """
 
-from __future__ import annotations
-
 from swarmlet.api.errors import FailedPrecondition
 
 FEATURE_LEVEL = 11

@@ -1,7 +1,5 @@
 """Finds the fields of a spec that are marked with one of the options in options.proto."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

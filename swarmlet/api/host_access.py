@@ -1,7 +1,5 @@
 """Devices and security options in the syntax of `docker run`, as flags and Compose files have them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 

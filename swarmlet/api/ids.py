@@ -1,7 +1,5 @@
 """Object ids: 25 characters of base 36, as Docker's."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 

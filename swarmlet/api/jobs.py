@@ -4,8 +4,6 @@ A run is what Docker calls a job iteration. Control begins one for a user, the
 orchestrator one whose time has come; both by `begin_run`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
@@ -47,7 +45,7 @@ def validate_schedule(schedule: pb.Schedule) -> None:
         raise InvalidArgument("cron-timeout cannot be negative")
     try:
         zone = _zone(schedule)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise InvalidArgument(
             f"invalid time zone {schedule.time_zone!r}: Must be a name like Europe/Berlin"
         ) from None

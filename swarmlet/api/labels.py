@@ -1,7 +1,5 @@
 """Labels that mean something to the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -14,8 +14,6 @@ Two more things serve only 0.11: `manager/orchestrator/earlier_leaders.py`, whic
 leaders do not store, and the names of the modules that `node/__init__.py` lists.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from swarmlet.api import pb

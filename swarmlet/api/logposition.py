@@ -4,8 +4,6 @@ Used where the source of the lines can be lost: by the leader for a node's sessi
 leader. Lines are identified by task, stream and time, and by their number if several have the same time.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from datetime import datetime

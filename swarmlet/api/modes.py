@@ -1,7 +1,5 @@
 """The kinds of a service's mode."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 

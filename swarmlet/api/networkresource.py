@@ -4,8 +4,6 @@ For `network inspect` and the Engine API. Only what the cluster knows: of nodes'
 joined an attachable network without being tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

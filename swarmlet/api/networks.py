@@ -4,8 +4,6 @@ Pure functions of stored objects, for control, the allocator, the dispatcher and
 networks. The option and label names are Docker's.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from collections.abc import Iterable

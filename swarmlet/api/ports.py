@@ -1,7 +1,5 @@
 """Published ports as people write them, in flags and files."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

@@ -4,8 +4,6 @@ A name is `swarmlet.invalid/REPOSITORY:HASH`. The domain cannot exist, so no reg
 is of the image's content, so a name never changes its meaning.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

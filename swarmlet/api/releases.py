@@ -3,8 +3,6 @@
 This is only about running programs: what any release has stored still opens.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable

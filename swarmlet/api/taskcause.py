@@ -1,7 +1,5 @@
 """Why the managers let a task wait or have stopped it, as data, so that no decision depends on a wording."""
 
-from __future__ import annotations
-
 import re
 
 from swarmlet.api import pb

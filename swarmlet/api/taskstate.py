@@ -4,8 +4,6 @@ States are numbered in the order in which a task passes them (SwarmKit's
 numbering), so "at least running" is a comparison.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from google.protobuf.timestamp_pb2 import Timestamp

@@ -6,8 +6,6 @@ The language is Go's (see `gotemplate.template`); the fields in which it is eval
 and its functions are SwarmKit's (template/expand.go and context.go).
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The groups into which the states of a service's update fall."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)

@@ -1,7 +1,5 @@
 """Limits and metadata keys that gRPC clients and servers share."""
 
-from __future__ import annotations
-
 LEADER_TRAILER = "swarmlet-leader"
 """On a refusal by a manager that does not lead: the leader's host:port, empty while there is none."""
 

@@ -1,7 +1,5 @@
 """The control API for backups: queues runs for `scheduled`, reads the repository, and starts restores."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
 
@@ -36,22 +34,18 @@ class Backups(Control):
         agents = LeaderAgents(self.agents, self.consensus)
         self.restores = Restores(self.store, agents, self.runs, self.restic, self.now, self.rng)
 
-    def restore_volume(
-        self, request: pb.RestoreVolumeRequest
-    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+    def restore_volume(self, request: pb.RestoreVolumeRequest) -> AsyncGenerator[pb.RestoreVolumeResponse]:
         return self._collected(self.restores.restore(request, own_id=self.consensus.node_id))
 
     def load_volume(
         self, requests: AsyncIterator[pb.LoadVolumeRequest]
-    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse]:
         return self._once(self.restores.load(requests, own_id=self.consensus.node_id))
 
-    def list_snapshots(
-        self, request: pb.ListSnapshotsRequest
-    ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
+    def list_snapshots(self, request: pb.ListSnapshotsRequest) -> AsyncGenerator[pb.ListSnapshotsResponse]:
         return self._collected(list_snapshots(self.store.view, self.restic, request))
 
-    def export_dump(self, request: pb.ExportDumpRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    def export_dump(self, request: pb.ExportDumpRequest) -> AsyncGenerator[pb.VolumeAnswer]:
         return self._collected(export_backup(self.store.view, self.restic, request))
 
     async def start_backup(self, request: pb.StartBackupRequest) -> pb.StartBackupResponse:
@@ -84,7 +78,7 @@ class Backups(Control):
 
 async def list_snapshots(
     view: Tables, restic: Restic, request: pb.ListSnapshotsRequest
-) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
+) -> AsyncGenerator[pb.ListSnapshotsResponse]:
     all_snapshots = await restic.snapshots("--host", require_cluster(view).id)
     yield pb.ListSnapshotsResponse(
         snapshots=snapshots_named(view, all_snapshots, request.service) if request.service else all_snapshots

@@ -1,7 +1,5 @@
 """Pipes the output of a service's backup command into restic, within the node. See `ExecInput.pipe_from`."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.backups.restic import frames

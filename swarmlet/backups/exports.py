@@ -1,7 +1,5 @@
 """`backup export`: a dump with a warning in its first lines, or a volume's files as a tar archive."""
 
-from __future__ import annotations
-
 import json
 import posixpath
 import stat
@@ -28,7 +26,7 @@ _SPECIAL_MODES = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_
 
 async def export_backup(
     view: Tables, restic: Restic, request: pb.ExportDumpRequest
-) -> AsyncGenerator[pb.VolumeAnswer, None]:
+) -> AsyncGenerator[pb.VolumeAnswer]:
     """Streams the newest backup up to `request.at`, as a dump or a tar archive.
 
     Raises NotFound, InvalidArgument and FailedPrecondition.
@@ -82,7 +80,7 @@ def _dump_warning(snapshot: pb.BackupSnapshot) -> list[str]:
     ]
 
 
-async def _stream_dump(restic: Restic, snapshot: pb.BackupSnapshot) -> AsyncGenerator[bytes, None]:
+async def _stream_dump(restic: Restic, snapshot: pb.BackupSnapshot) -> AsyncGenerator[bytes]:
     """Yields the snapshot's dump. Plain SQL is preceded by a warning in comments."""
     async with aclosing(SavedDump(restic, snapshot).chunks()) as chunks:
         head = await read_head(chunks)
@@ -93,9 +91,7 @@ async def _stream_dump(restic: Restic, snapshot: pb.BackupSnapshot) -> AsyncGene
             yield chunk
 
 
-async def _stream_archive(
-    restic: Restic, snapshot: pb.BackupSnapshot, path: str
-) -> AsyncGenerator[bytes, None]:
+async def _stream_archive(restic: Restic, snapshot: pb.BackupSnapshot, path: str) -> AsyncGenerator[bytes]:
     """Yields a tar archive with names relative to the volume.
 
     restic gives a file bare, and a folder as an archive of what is in it. So the first entry is made here.

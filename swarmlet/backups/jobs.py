@@ -1,7 +1,5 @@
 """The jobs that use the backup repository, and their states. For the leader, commands, pages and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Runs restic as a one-off task, with the swarm's repository. On the leader, for backups and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -89,7 +87,7 @@ class Restic:
         node_id: str = "",
         mounts: Sequence[pb.Mount] = (),
         inputs: AsyncIterator[pb.ExecInput] | None = None,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yields restic's standard output. Closing the generator stops it. Any node will do by default."""
         config = repository_of(self._view)
         setup = setup_line(config.repository, credentials_of(self._view, config))

@@ -4,8 +4,6 @@ A snapshot names the service that made it. That service may have been renamed or
 `choose_snapshot` decides which backup a volume gets, for restores, restore tests and exports alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC
 

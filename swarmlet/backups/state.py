@@ -1,7 +1,5 @@
 """The stored settings and progress of backups, for both control and the leader's controllers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime

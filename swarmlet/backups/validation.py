@@ -1,7 +1,5 @@
 """Checks the settings of backups: the swarm's repository with its secret, and a service's policy."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 

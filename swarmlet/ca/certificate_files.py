@@ -3,8 +3,6 @@
 PEM in any encoding, with any line ends or indentation and with text around it; DER; PKCS #7; PKCS #12.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import warnings

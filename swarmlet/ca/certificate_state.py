@@ -1,7 +1,5 @@
 """The state of a route's certificate in words, for commands and the dashboard. Needs no cryptography."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 

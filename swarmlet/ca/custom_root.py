@@ -4,8 +4,6 @@ For `swarm init --ca-cert` and `swarm ca --rotate --ca-cert`. Errors are raised 
 changed, and never show the key.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import TypeVar
 
@@ -151,7 +149,7 @@ def _parse_key(pem: bytes) -> SigningKey:
         key = serialization.load_pem_private_key(pem, password=None)
     except TypeError as error:
         raise InvalidArgument("the CA key is encrypted: give it without a passphrase") from error
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         # Without its cause, which may quote what it read.
         raise InvalidArgument("the CA key is not a private key in PEM") from None
     return supported_key(key, "the CA key")

@@ -6,8 +6,6 @@ only into the identity's file. Reading and writing block for a few milliseconds
 (fsync): call them in a thread from an event loop.
 """
 
-from __future__ import annotations
-
 import base64
 import random
 import textwrap
@@ -274,6 +272,6 @@ def _issuer(
 def is_signed_by(leaf: x509.Certificate, root: x509.Certificate) -> bool:
     try:
         leaf.verify_directly_issued_by(root)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True

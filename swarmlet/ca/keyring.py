@@ -4,8 +4,6 @@ Used by `raft` for the journal and the snapshot and by `node` for its key file; 
 and unlocks the keys. Keys never appear in an error, a log or a repr.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ a certificate for a key that only the node has. `control.membership.certificates
 enough.
 """
 
-from __future__ import annotations
-
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization

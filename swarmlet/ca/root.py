@@ -5,8 +5,6 @@ with it. Only this module decides what a node's certificate states (node, role, 
 sees a node's private key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import re

@@ -14,8 +14,6 @@ Until the finish, all certificates are valid under the old root. So a rotation m
 restarted towards another root, or cancelled.
 """
 
-from __future__ import annotations
-
 import functools
 
 from swarmlet.api import pb

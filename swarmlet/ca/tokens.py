@@ -6,8 +6,6 @@ that the joiner was invited. Neither a token nor its secret is ever put into an 
 repr.
 """
 
-from __future__ import annotations
-
 import hmac
 import random
 import re

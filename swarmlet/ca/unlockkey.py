@@ -4,8 +4,6 @@ It only seals the keys of the managers' files (`keyring`). Kept in the cluster o
 must enter it to start a locked manager.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import random
@@ -42,7 +40,7 @@ def from_text(text: str) -> bytes:
     encoded = text.strip().removeprefix(PREFIX)
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise InvalidUnlockKey from None
     if not text.strip().startswith(PREFIX) or len(key) != KEY_BYTES:
         raise InvalidUnlockKey

@@ -1,7 +1,5 @@
 """A description of the command line, for everything that documents it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ program then runs itself: so errors, waiting and Ctrl-C are handled in one place
 threads of their own, as clients of this daemon's socket like all others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import Callable, Sequence
@@ -78,7 +76,7 @@ def _run(options: GlobalOptions, words: Sequence[str]) -> pb.CommandPrinted:
         with context:
             # Not the method of `cli` itself, which is for a program of its own.
             click.Group.invoke(cli, context)
-    except (CliError, click.ClickException):
+    except CliError, click.ClickException:
         return pb.CommandPrinted()
     output, errors = (stream.getvalue() for stream in streams)
     if escaped(output + errors) != output + errors:

@@ -8,8 +8,6 @@ So nothing here may import any module that the interpreter does not load at its 
 are `Commands` in control.proto, which have only strings, within ttRPC's envelopes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 
@@ -73,7 +71,7 @@ def ran(words: Sequence[str], environment: Mapping[str, str]) -> bool:
         for stream, text in ((sys.stdout, printed[1]), (sys.stderr, printed.get(2, b""))):
             stream.write(text.decode())
             stream.flush()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

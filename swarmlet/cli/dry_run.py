@@ -1,7 +1,5 @@
 """`--dry-run` of `stack deploy` and `service update`: its flags, its output and its exit status."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The entry point of `swarmlet`: asks the daemon first, and imports the commands only if it must."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -1,7 +1,5 @@
 """The root command: global options and the command groups, each imported when it is used."""
 
-from __future__ import annotations
-
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Flag, Lazy, Root

@@ -4,8 +4,6 @@ Pure functions for the flag types and the output. Parsers raise ValueError with
 the reason: "must be a whole number, ..."; nothing here knows a flag or a message.
 """
 
-from __future__ import annotations
-
 import re
 
 from swarmlet.util.fields import parse_fields as parse_fields

@@ -5,8 +5,6 @@ twice: before the first change or prompt, and in the block. Outside a block, eve
 immediately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 

@@ -7,8 +7,6 @@ a write keeps its operation id, so that it is done once. Synchronous: a command 
 thread that waits for one thing.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -4,8 +4,6 @@ A context is a file with one host per line, which is the user's. The managers th
 another file, which can be deleted at any time. `cli.delegation` reads both, so this imports nothing slow.
 """
 
-from __future__ import annotations
-
 import os
 
 TYPE_CHECKING = False
@@ -182,7 +180,7 @@ def _read_config_file(name: str) -> list[str]:
             lines = os.fsdecode(file.read().removeprefix(b"\xef\xbb\xbf")).splitlines()
         # A comment begins its line, or follows a blank.
         return [text for line in lines if (text := f" {line}".expandtabs().partition(" #")[0].strip())]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         # As after `su` without a login, where HOME is still another user's.

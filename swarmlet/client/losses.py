@@ -4,8 +4,6 @@ A command that Docker has keeps its meaning: it warns, and prompts at a terminal
 refuse to lose data.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from copy import deepcopy

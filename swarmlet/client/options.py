@@ -1,7 +1,5 @@
 """The global options: where the daemon is, and how long to retry."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

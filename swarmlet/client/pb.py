@@ -3,8 +3,6 @@
 That takes longer than help and completion, which need none.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """The user's credentials for an image's registry, for `--with-registry-auth`."""
 
-from __future__ import annotations
-
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.client.errors import CliError
 from swarmlet.registry.logins import login_for

@@ -1,7 +1,5 @@
 """Requests to a daemon, and output for the user, that several commands have in common."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Lets commands call `swarmlet.stack`, whose functions are coroutines, over the daemon's socket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 

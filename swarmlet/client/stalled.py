@@ -1,7 +1,5 @@
 """Finds the services that do not run, for commands that wait for a whole swarm."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ All text that a command prints passes `EscapingStream`, so no command has to thi
 logs and `exec` stay as they are. JSON keeps its meaning: it has the other control characters escaped already.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Sends a file as the later requests of a call, for imports and `volume restore --file`."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -32,7 +30,7 @@ class Upload:
 
     def responses(
         self, client: Client, method: Callable[..., Any], first: Any, last: Any | None = None
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Uploads the file in a streaming call, and yields the responses. See `send_data`."""
         return send_data(client, method, first, self._chunks(), last)
 
@@ -52,7 +50,7 @@ class Upload:
 
 def send_data(
     client: Client, method: Callable[..., Any], first: Any, chunks: Iterator[bytes], last: Any | None = None
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Uploads `chunks` in a streaming call, and yields the responses.
 
     Sends `first`; then, after the first response, the data in requests of the same type, and `last`. If

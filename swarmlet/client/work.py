@@ -9,8 +9,6 @@ For example:
 
 """
 
-from __future__ import annotations
-
 import shlex
 import threading
 from collections.abc import Iterable, Iterator, Sequence

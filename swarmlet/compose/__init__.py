@@ -5,8 +5,6 @@ send. Pure, except that a function of the caller's reads the files that a Compos
 `up` reads them by Docker Compose's rules instead. Nothing here talks to a daemon.
 """
 
-from __future__ import annotations
-
 IMAGE_LABEL = "com.docker.stack.image"
 """The service label that holds the image's name as written in the Compose file."""
 RESTART_WITH_LABEL = "swarmlet.restart-with"

@@ -1,7 +1,5 @@
 """The note that a volume in a Compose project has no backup, decided as for deployed services. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

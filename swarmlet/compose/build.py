@@ -1,7 +1,5 @@
 """Translates a service's `build` section into the arguments and environment of `docker build`. Pure."""
 
-from __future__ import annotations
-
 import csv
 import io
 import os

@@ -1,7 +1,5 @@
 """The `build` section of a service: its keys, and its paths and variables resolved as by Compose."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ configs get their ids only when they are created, so they are referred to by nam
 the ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter

@@ -1,7 +1,5 @@
 """Collects errors and warnings while Compose files are read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

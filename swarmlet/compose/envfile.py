@@ -1,7 +1,5 @@
 """Files of environment variables, in their two formats: `--env-file` and `.env`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterator, Mapping
 

@@ -4,8 +4,6 @@ Settings that a Compose file cannot express are left out. To apply an edited fil
 differs from the one written here, and change only that: this keeps those settings.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from copy import deepcopy

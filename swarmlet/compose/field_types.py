@@ -6,8 +6,6 @@ Extending is Compose's one rule for later files, `extends` and `include`: mappin
 are joined without duplicates, and any other value wins. Only the final result is trimmed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A project has them where Compose does. A stack ignores them there, as Docker's d
 them below `x-swarmlet`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 

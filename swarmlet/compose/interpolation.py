@@ -5,8 +5,6 @@ may contain variables, and a `$` before anything but a name or a brace is kept. 
 drops the text, ends a default at its first brace, and refuses such a `$`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

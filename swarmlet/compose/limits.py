@@ -1,7 +1,5 @@
 """Limits on the size of a project, and on what its aliases, variables, ranges and `extends` expand to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes a project as a Compose file that gives the same project when it is read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import yaml

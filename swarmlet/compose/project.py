@@ -1,7 +1,5 @@
 """Reads, completes and merges Compose files: everything that a stack consists of, in the long form."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress

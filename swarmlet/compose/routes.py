@@ -1,7 +1,5 @@
 """The type of `routes` below `x-swarmlet`: a list of HOST[/PATH]:PORT, or of mappings with options."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from swarmlet.api import pb

@@ -4,8 +4,6 @@ The format is that of the Compose specification, as far as swarm services suppor
 the specification are ignored with a warning. An unknown key is an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

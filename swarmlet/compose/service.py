@@ -1,7 +1,5 @@
 """Converts one service of a project to Docker's API: the JSON that Docker's client would send."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

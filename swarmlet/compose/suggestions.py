@@ -1,7 +1,5 @@
 """Finds the key that the author of a misspelt one probably meant."""
 
-from __future__ import annotations
-
 import difflib
 import re
 import unicodedata

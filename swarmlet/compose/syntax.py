@@ -1,7 +1,5 @@
 """Values of a Compose file that have a short and a long syntax: ports, volumes, networks, commands ..."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Hashable, Iterator, Mapping

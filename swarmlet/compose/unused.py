@@ -3,8 +3,6 @@
 Each finding is the key's path and the text of a warning. Keys that a swarm never uses are in the schemas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds what control would refuse in any cluster, and reports it with its place in the file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import replace

@@ -4,8 +4,6 @@ Scalars mean what they mean to Docker's client: YAML 1.2 with the octal numbers 
 `yes` and `22:22` are text.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """The interface through which the leader calls agents, and requests to many nodes at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing
@@ -48,7 +46,7 @@ class AgentCaller(Protocol):
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         *,
         seconds: float = ...,
-    ) -> AsyncGenerator[pb.AgentAnswer, None]:
+    ) -> AsyncGenerator[pb.AgentAnswer]:
         """Sends a request to a node's agent, and yields its responses until the iterator is closed.
 
         `seconds` is the timeout for the first response. Raises SwarmletError if the node does not respond.
@@ -64,7 +62,7 @@ async def request_all(
     request: pb.AgentCall,
     *,
     follow: Callable[[], Iterable[str]] | None = None,
-) -> AsyncGenerator[tuple[str, pb.AgentAnswer | SwarmletError], None]:
+) -> AsyncGenerator[tuple[str, pb.AgentAnswer | SwarmletError]]:
     """Sends the request to the nodes concurrently, and yields (node id, response or error) as they arrive.
 
     Without `follow`, an error ends a node's responses. With it, a call that ends is repeated, and `follow` is
@@ -121,7 +119,7 @@ async def request_all(
 
 async def request_each(
     view: Tables, agents: AgentCaller, request: pb.AgentCall, response_of: Callable[[pb.AgentAnswer], N]
-) -> AsyncGenerator[N, None]:
+) -> AsyncGenerator[N]:
     """Sends the request to all nodes, and yields each one's response with its id, or with its error."""
     async with aclosing(request_all(agents, [node.id for node in view.nodes], request)) as responses:
         async for node_id, response in responses:

@@ -5,8 +5,6 @@ that causes none, by an event made from the operation's name. Of a request, only
 its switches are recorded, and of a command only its program: the rest may hold secrets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
@@ -98,7 +96,7 @@ class AuthoredControl(ControlInterface):
         with _Call(operation, self._author, request).running():
             return await operation.of(self._control)(request)
 
-    async def _stream(self, operation: Stream[Any, R], request: Any) -> AsyncGenerator[R, None]:
+    async def _stream(self, operation: Stream[Any, R], request: Any) -> AsyncGenerator[R]:
         """Runs a streaming operation as an audited call of the author, and yields its responses."""
         call = _Call(operation, self._author)
         if operation.handling is Handling.DUPLEX:
@@ -139,7 +137,7 @@ class AuditedAgents:
         request: pb.AgentCall,
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         **limits: float,
-    ) -> AsyncGenerator[pb.AgentAnswer, None]:
+    ) -> AsyncGenerator[pb.AgentAnswer]:
         """Calls the agent, after writing the current call's audit record if that is still missing."""
         if (call := _call_of(current_author())) is not None:
             # A call may ask many nodes at once.

@@ -5,8 +5,6 @@ simultaneous writes if it runs within the function that is passed to `_commit`. 
 returns passes `ControlBase._prepare`: it removes secrets, and adds what only this manager knows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -75,7 +73,7 @@ class ControlBase(ControlInterface):
         refusal: SwarmletError | None = None
         try:
             await self.store.update(change, operation_id=operation_id)
-        except (NotLeader, Unavailable, UnknownOutcome):
+        except NotLeader, Unavailable, UnknownOutcome:
             raise
         except SwarmletError as error:
             refusal = error

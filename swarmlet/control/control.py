@@ -5,8 +5,6 @@ Created once per manager; served to other managers directly, and to users throug
 lead. No gRPC here, so that simulations call the same code.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -83,18 +81,18 @@ class Control(
         await self.consensus.barrier()
         return pb.ReadIndexResponse(index=self.store.applied_index)
 
-    def events(self, request: pb.EventsRequest) -> AsyncGenerator[pb.EventsResponse, None]:
+    def events(self, request: pb.EventsRequest) -> AsyncGenerator[pb.EventsResponse]:
         return self.event_log.read(request)
 
-    def service_logs(self, request: pb.ServiceLogsRequest) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    def service_logs(self, request: pb.ServiceLogsRequest) -> AsyncGenerator[pb.ServiceLogsResponse]:
         return self._collected(read_logs(self.store.view, self.log_source, request))
 
     def diagnose_networks(
         self, request: pb.DiagnoseNetworksRequest
-    ) -> AsyncGenerator[pb.DiagnoseNetworksResponse, None]:
+    ) -> AsyncGenerator[pb.DiagnoseNetworksResponse]:
         return self._collected(diagnose(self.store, self.report_source, request))
 
-    def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
+    def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput]:
         return self._once(execute(self.store.view, self.agents, requests))
 
     async def record_exec(self, request: pb.RecordExecRequest) -> pb.RecordExecResponse:
@@ -113,7 +111,7 @@ class Control(
         await self.store.record(operation_id=request.operation_id)
         return pb.RecordBackupResponse(index=self.store.applied_index)
 
-    def run_task(self, requests: AsyncIterator[pb.RunTaskRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
+    def run_task(self, requests: AsyncIterator[pb.RunTaskRequest]) -> AsyncGenerator[pb.ExecOutput]:
         return self._once(self.runs.run(requests, own_id=self.consensus.node_id))
 
     async def list_images(self, request: pb.ListImagesRequest) -> pb.ListImagesResponse:
@@ -121,10 +119,10 @@ class Control(
 
     def push_image(
         self, requests: AsyncIterator[pb.PushImageRequest]
-    ) -> AsyncGenerator[pb.PushImageResponse, None]:
+    ) -> AsyncGenerator[pb.PushImageResponse]:
         return self._once(self.image_transfers.push(requests))
 
-    def export_volume(self, request: pb.ExportVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    def export_volume(self, request: pb.ExportVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer]:
         own_id = self.consensus.node_id
         return self._collected(
             volume_calls.export_volume(self.store.view, self.agents, request, own_id=own_id)
@@ -132,38 +130,38 @@ class Control(
 
     def import_volume(
         self, requests: AsyncIterator[pb.ImportVolumeRequest]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         own_id = self.consensus.node_id
         return self._once(volume_calls.import_volume(self.store.view, self.agents, requests, own_id=own_id))
 
-    def remove_volume(self, request: pb.RemoveVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    def remove_volume(self, request: pb.RemoveVolumeRequest) -> AsyncGenerator[pb.VolumeAnswer]:
         own_id = self.consensus.node_id
         return self._collected(volume_calls.remove_volume(self.store, self.agents, request, own_id=own_id))
 
-    def check_mounts(self, request: pb.CheckMountsRequest) -> AsyncGenerator[pb.CheckedMounts, None]:
+    def check_mounts(self, request: pb.CheckMountsRequest) -> AsyncGenerator[pb.CheckedMounts]:
         return self._collected(volume_calls.check_mounts(self.store.view, self.agents, request))
 
-    def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
+    def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse]:
         own_id = self.consensus.node_id
         return self._collected(volume_moves.move_volume(self.store, self.agents, request, own_id=own_id))
 
-    def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
+    def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse]:
         return self._collected(service_stats(self.store.view, self.agents, request))
 
-    def usage_history(self, request: pb.UsageHistoryRequest) -> AsyncGenerator[pb.UsageHistoryResponse, None]:
+    def usage_history(self, request: pb.UsageHistoryRequest) -> AsyncGenerator[pb.UsageHistoryResponse]:
         own_id = self.consensus.node_id
         return self._collected(usage_history(self.store.view, self.agents, request, own_id=own_id))
 
-    def disk_usage(self, request: pb.DiskUsageRequest) -> AsyncGenerator[pb.NodeDiskUsage, None]:
+    def disk_usage(self, request: pb.DiskUsageRequest) -> AsyncGenerator[pb.NodeDiskUsage]:
         call = pb.AgentCall(disk_usage=pb.DiskUsageCall(verbose=request.verbose))
         return self._collected(request_each(self.store.view, self.agents, call, lambda a: a.disk_usage))
 
-    def prune(self, request: pb.PruneRequest) -> AsyncGenerator[pb.NodePruned, None]:
+    def prune(self, request: pb.PruneRequest) -> AsyncGenerator[pb.NodePruned]:
         call = pb.AgentCall(prune=request.options)
         call.prune.spared_images.extend(local_images(self.store.view))
         return self._collected(request_each(self.store.view, self.agents, call, lambda a: a.pruned))
 
-    async def _collected(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
+    async def _collected(self, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
         """Yields the responses while this manager leads, after a read barrier as for any other read.
 
         Raises NotLeader or Unavailable, also before anything has started.
@@ -173,7 +171,7 @@ class Control(
             async for response in collected:
                 yield response
 
-    async def _once(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
+    async def _once(self, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
         """Yields the output of a command that must not run twice, while this manager leads.
 
         Raises NotLeader only before the command has started: the caller then starts it elsewhere. Afterwards,

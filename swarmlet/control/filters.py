@@ -5,8 +5,6 @@ and ids match by prefix, the rest exactly. The names of networks and volumes, wh
 filters and not SwarmKit, match regular expressions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeVar
 

@@ -4,8 +4,6 @@ A name alone does not identify a host: many are called "debian". So an entry cou
 only if it is Down or has never connected, and has both its name and its address.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 

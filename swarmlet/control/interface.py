@@ -9,8 +9,6 @@ A new operation needs its rpc, a line here, and the method of `Control` that car
 permissions and the audit log follow from the line.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -113,7 +111,7 @@ class Operation(Generic[Q, A]):
 
 Unary = Operation[Q, Coroutine[Any, Any, R]]
 """An operation with one response, R."""
-Stream = Operation[Q, AsyncGenerator[R, None]]
+Stream = Operation[Q, AsyncGenerator[R]]
 """An operation with any number of responses."""
 
 

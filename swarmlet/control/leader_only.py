@@ -3,8 +3,6 @@
 Agents then connect to another manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack
@@ -23,7 +21,7 @@ def not_leader(consensus: Consensus) -> NotLeader:
     return NotLeader(consensus.leader.address if consensus.leader is not None else "")
 
 
-async def while_leading(consensus: Consensus, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
+async def while_leading(consensus: Consensus, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
     """Yields the responses; raises NotLeader once this manager stops leading, even if it leads again."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback(responses.aclose)
@@ -61,7 +59,7 @@ class LeaderAgents:
         request: pb.AgentCall,
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         **limits: float,
-    ) -> AsyncGenerator[pb.AgentAnswer, None]:
+    ) -> AsyncGenerator[pb.AgentAnswer]:
         """Calls the agent, and raises NotLeader as soon as this manager stops leading."""
         return while_leading(self._consensus, self._agents.call(node_id, request, inputs, **limits))
 

@@ -1,7 +1,5 @@
 """What keeps a network from being removed, and the wait for tasks that are about to leave it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

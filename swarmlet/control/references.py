@@ -4,8 +4,6 @@ In Docker's order: a whole id wins over a name, a name over a prefix of ids. Err
 words.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarmlet.api import pb

@@ -13,8 +13,6 @@ has made no progress for as long as the user's `WaitTimeout` lasts. Waiting also
 held at its canaries, and does not include replicas that had no node before the command.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

@@ -5,8 +5,6 @@ number of replicas for the monitor time, even if the update is not over. For a g
 the nodes that it sees in the list. It knows nothing of readiness.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

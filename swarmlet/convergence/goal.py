@@ -10,8 +10,6 @@ A command succeeds when each of its services has reached its `Goal`, changed or 
 `Convergence` decides the first three from events, and `cli.wait.services.ServiceWaiter` adds the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass, replace

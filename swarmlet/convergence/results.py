@@ -1,7 +1,5 @@
 """The results of waiting for a service: its status so far, or the error with which the wait has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

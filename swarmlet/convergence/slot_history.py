@@ -1,7 +1,5 @@
 """What `Convergence` remembers of a slot between evaluations: its progress, failures and crash loops."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb

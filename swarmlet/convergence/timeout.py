@@ -1,7 +1,5 @@
 """How long a caller waits for a service."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Such a slot is excused if the command has not caused its wait: it had no node be
 queues behind the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Set
 

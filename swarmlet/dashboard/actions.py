@@ -4,8 +4,6 @@ Each is written to the daemon's log, with the user, the action and the user's ad
 done.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping

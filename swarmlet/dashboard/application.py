@@ -1,7 +1,5 @@
 """The dashboard's routes, and the error handling that they share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from functools import partial

@@ -5,8 +5,6 @@ not the documents that refer to them. So a new version's manager never runs an o
 scripts.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 from dataclasses import dataclass

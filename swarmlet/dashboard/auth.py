@@ -8,8 +8,6 @@ that removing it logs its user out at once.
 "Cookie" here means the credential in it, which `cookies` encrypts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import time

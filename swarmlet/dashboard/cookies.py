@@ -6,8 +6,6 @@ with every request; the cookie is the credential encrypted with that key. Nothin
 token's cookie works on all managers and after a restart. Scripts send no key, and get the plain credential.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from typing import Final
@@ -40,7 +38,7 @@ def credential_of(request: web.Request) -> str:
     text = cookie.removeprefix(_ENCRYPTED)
     try:
         return cipher.decrypt(text + "=" * (-len(text) % 4)).decode()
-    except (InvalidToken, ValueError):
+    except InvalidToken, ValueError:
         return ""
 
 

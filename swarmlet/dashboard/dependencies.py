@@ -1,7 +1,5 @@
 """Waits for the services of a stack that is changed from a page: until they are up, or have ended."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Set

@@ -1,7 +1,5 @@
 """Details that a page requests once: an object as `inspect` shows it, a log file, a diagnosis, sizes."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 They are expected at this one's port, and by name if the page uses this manager's name.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from swarmlet.api import pb

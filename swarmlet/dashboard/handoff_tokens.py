@@ -5,8 +5,6 @@ few seconds. Tokens are neither stored nor looked up, so they also work without 
 accepts a token once.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -1,7 +1,5 @@
 """Searches all lines that the nodes keep of a log, and then its new ones. A page could not hold them all."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable

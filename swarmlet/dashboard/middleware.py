@@ -1,7 +1,5 @@
 """Middleware: security checks of every request, and the headers of every response."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ A request's "seen" maps the id of each object to the "specVersion" of its row. A
 to the present state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

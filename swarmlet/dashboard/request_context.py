@@ -1,7 +1,5 @@
 """The context of a request: the daemon, the user who is logged in, and the user's permissions."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -79,7 +77,7 @@ async def body_of(request: web.Request, access: pb.AccessToken | None = None) ->
         require_operator(access)
     try:
         document = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict):
         raise InvalidArgument("expected a JSON object")

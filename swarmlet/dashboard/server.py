@@ -4,8 +4,6 @@ Until then nothing listens, and only this file of the package is loaded. Without
 address it listens only on loopback; other addresses always use TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

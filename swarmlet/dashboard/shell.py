@@ -1,7 +1,5 @@
 """A terminal in a task: bytes as binary messages in both directions; its size and its end as JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator
@@ -44,7 +42,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
     log.info("a shell was opened", user=access.name, task=reference, peer=request.remote)
     inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
 
-    async def exec_requests() -> AsyncGenerator[pb.ExecRequest, None]:
+    async def exec_requests() -> AsyncGenerator[pb.ExecRequest]:
         yield first
         while True:
             yield pb.ExecRequest(input=await inputs.get())
@@ -85,7 +83,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
             elif message.type is WSMsgType.TEXT:
                 size = json.loads(message.data)
                 await inputs.put(pb.ExecInput(size=_size(str(size["rows"]), str(size["columns"]))))
-    except (ValueError, KeyError, TypeError, SwarmletError):
+    except ValueError, KeyError, TypeError, SwarmletError:
         # The dashboard's pages send no invalid messages, so just end the shell.
         pass
     finally:

@@ -1,7 +1,5 @@
 """Edits a stack as a Compose file: writes the file, shows what a changed one would do, and applies it."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn

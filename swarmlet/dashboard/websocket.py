@@ -6,8 +6,6 @@ tab by itself and holds no more than a few thousand lines. A last message with "
 stream can be requested again once there is a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -54,7 +52,7 @@ LOGGED_OUT: Final = 4401
 
 log = structlog.get_logger(__name__)
 
-Messages = AsyncGenerator[Row, None]
+Messages = AsyncGenerator[Row]
 
 
 async def serve(request: web.Request) -> web.WebSocketResponse:
@@ -95,7 +93,7 @@ class _Tab:
             async for message in self._socket:
                 try:
                     self._handle_message(message.data if message.type is WSMsgType.TEXT else "")
-                except (ValueError, KeyError, SwarmletError):
+                except ValueError, KeyError, SwarmletError:
                     # The dashboard's pages send no invalid messages.
                     await self._socket.close(code=WSCloseCode.POLICY_VIOLATION)
         finally:

@@ -1,7 +1,5 @@
 """Keeps a command record for a page's change to a stack, as the CLI does, so that the newest change wins."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import AsyncIterator

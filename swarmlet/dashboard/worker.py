@@ -1,7 +1,5 @@
 """Runs the long computations of requests off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

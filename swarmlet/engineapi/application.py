@@ -1,7 +1,5 @@
 """The routes of the Engine API, and the error handling that they share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import structlog

@@ -1,7 +1,5 @@
 """The client whose request is being served; `peers` finds out who that is."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 
 from swarmlet.api import pb

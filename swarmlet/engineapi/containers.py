@@ -4,8 +4,6 @@ The engine does not know which containers are tasks, and has networks of its own
 swarm's. And the client uses at least LEAST_RECOMMENDED, while Debian's engines are older.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any, Final

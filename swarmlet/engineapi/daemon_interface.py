@@ -1,7 +1,5 @@
 """The interface of the daemon that serves the requests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol

@@ -4,8 +4,6 @@ Requests use an API version that the engine supports. Errors are `Unavailable` i
 Docker's clients know, and `NoEngine` on a node without one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

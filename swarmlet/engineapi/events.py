@@ -1,7 +1,5 @@
 """`/events`: the swarm's events in Docker's form, and the engine's, in one stream."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -69,7 +67,7 @@ async def _write_json_line(response: web.StreamResponse, event: Event) -> None:
 
 async def _merged_events(
     request: web.Request, filters: list[pb.Filter], since: int | None, until: int | None
-) -> AsyncGenerator[Event, None]:
+) -> AsyncGenerator[Event]:
     """The events of the engine and of the swarm as they arrive, until both streams have ended."""
     waiting: asyncio.Queue[Event | None] = asyncio.Queue(_WAITING_MAX)
 
@@ -163,7 +161,7 @@ async def _engine_events(
                     )
                     if client_event is not None:
                         yield client_event
-        except (SwarmletError, aiohttp.ClientError, ValueError):
+        except SwarmletError, aiohttp.ClientError, ValueError:
             pass
         if until is not None and time.time_ns() >= until:
             return

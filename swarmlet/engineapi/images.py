@@ -1,7 +1,5 @@
 """Images that clients name: their credentials, what a registry has under a name now, and prunes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

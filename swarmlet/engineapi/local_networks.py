@@ -5,8 +5,6 @@ see only the swarm's network: in every answer the local network has its id, name
 by them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

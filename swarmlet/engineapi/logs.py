@@ -1,7 +1,5 @@
 """`/services/{id}/logs` and `/tasks/{id}/logs`: lines in frames that name their stream."""
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """`/networks`: the swarm's networks together with the engine's own."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -173,7 +171,7 @@ async def _swarm_has_name(control: ControlInterface, name: str) -> bool:
     """Whether the swarm is known to have a network of exactly this name, which is not predefined."""
     try:
         network = (await control.get_network(pb.GetNetworkRequest(reference=name))).network
-    except (FailedPrecondition, InvalidArgument, NotFound, Unavailable):
+    except FailedPrecondition, InvalidArgument, NotFound, Unavailable:
         return False
     return network.spec.name == name and not networks.is_predefined(network)
 

@@ -1,7 +1,5 @@
 """`/nodes`: listed, shown, changed and removed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import web

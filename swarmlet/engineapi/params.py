@@ -3,8 +3,6 @@
 All functions raise InvalidArgument, or `TooLarge`, for invalid input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -89,7 +87,7 @@ def filters_of(request: web.Request) -> list[pb.Filter]:
     text = request.query.get("filters", "")
     try:
         values_by_key = json.loads(text) if text else {}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidArgument("invalid filter: the parameter filters is not JSON") from None
     if not isinstance(values_by_key, dict | None):
         raise InvalidArgument('invalid filter: expected an object, such as {"name": ["web"]}')

@@ -1,7 +1,5 @@
 """Who a Docker client is: the name in its certificate, its container, or the user at the socket."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable

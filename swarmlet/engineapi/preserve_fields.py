@@ -4,8 +4,6 @@ Such clients read a spec, change it, and send it back without the keys that they
 settings would be lost, so they stay as they are; Swarmlet's own commands can change them.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from operator import attrgetter
 from typing import Any, Final

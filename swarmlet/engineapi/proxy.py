@@ -5,8 +5,6 @@ its request. Connections that stop being HTTP (`docker exec`, `attach`, BuildKit
 carry bytes both ways, even after one side has closed its direction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

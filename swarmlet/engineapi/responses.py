@@ -1,7 +1,5 @@
 """HTTP responses in the form that Docker's clients expect."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

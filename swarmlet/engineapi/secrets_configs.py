@@ -1,7 +1,5 @@
 """`/secrets` and `/configs`, which have the same requests. No response contains a secret's data."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The HTTP library costs a process 15 MiB and a third of a second, so it is loaded
 client; the socket listens from the start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

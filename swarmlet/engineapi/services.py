@@ -1,7 +1,5 @@
 """`/services`: created, listed, shown, changed, rolled back and removed."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`/swarm`: the cluster's settings, join tokens and unlock key, and this node's own membership."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """`/_ping`, `/version` and `/info`: the server's version, and this node's role in the swarm."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

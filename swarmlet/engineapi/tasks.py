@@ -9,8 +9,6 @@ Its last request is held until the update is over, so that it does not report su
 clients get the tasks as they are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ TLS ends here. The event loop's own TLS would close a connection as soon as the 
 its direction, which `docker run -i` does before it reads the answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
@@ -208,7 +206,7 @@ class _TlsConnection:
                 return self._tls.read(CHUNK_BYTES)
             except ssl.SSLWantReadError:
                 await self._receive()
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+            except ssl.SSLZeroReturnError, ssl.SSLEOFError:
                 return b""
 
     async def write(self, data: bytes) -> None:

@@ -1,7 +1,5 @@
 """The supported versions of the API, and the errors for clients that request others."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`/volumes/prune`: an engine would prune pinned anonymous volumes, and an older one named volumes too."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

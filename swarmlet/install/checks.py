@@ -3,8 +3,6 @@
 Each raises FailedPrecondition for what keeps the daemon from working, and returns warnings for the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The installer's inputs and paths, and how it runs the host's programs."""
 
-from __future__ import annotations
-
 import shlex
 import socket
 import subprocess

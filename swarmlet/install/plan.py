@@ -4,8 +4,6 @@ Making a plan changes nothing. A host that is as it should be gets no step, and 
 next plan has what is left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import os

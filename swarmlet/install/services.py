@@ -1,7 +1,5 @@
 """The host's service manager: the files that it needs, and the steps that start and stop the daemon."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Collection
 from functools import partial

@@ -4,8 +4,6 @@ Swarmlet's own wheel is pure Python and fits every host. It is made from the run
 checkout nor a package index is needed. This runs on the user's computer, which need not be Linux.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io
@@ -43,7 +41,7 @@ def dependencies() -> list[str]:
     """
     try:
         project = tomllib.loads((_PACKAGE.parent / "pyproject.toml").read_text())["project"]
-    except (OSError, KeyError):
+    except OSError, KeyError:
         project = {}
     if project.get("name") == "swarmlet":
         return list(project["dependencies"])

@@ -6,8 +6,6 @@ holds state: running processes are found each time by the markers of `layout`. B
 them in threads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

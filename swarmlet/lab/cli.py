@@ -4,8 +4,6 @@ Attached to the command line by its main module. Commands import what they need 
 they run, so that `swarmlet --help` stays quick.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

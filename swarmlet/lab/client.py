@@ -3,8 +3,6 @@
 Failed calls raise the classes of `swarmlet.api.errors`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -4,8 +4,6 @@ A `Lab` holds no state beside its layout: processes, cuts and the cluster's own 
 each time, so any number of commands can work on one lab.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -398,7 +396,7 @@ def _known_layout(directory: Path) -> Layout | None:
     """
     try:
         return layouts.load(directory)
-    except (NotFound, FailedPrecondition):
+    except NotFound, FailedPrecondition:
         return None
 
 

@@ -5,8 +5,6 @@ thread or a command. Functions raise Unavailable when the engine does not answer
 address; if it is empty, DOCKER_HOST applies.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every command is run as shown. Each claim is measured and checked on the way; on
 is shown and makes the exit status 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

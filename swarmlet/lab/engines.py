@@ -3,8 +3,6 @@
 The `docker` package is imported only when it is needed: the first process of every host uses this module.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket
@@ -44,7 +42,7 @@ def engine_responds(path: str | Path) -> bool:
             with connection.getresponse() as response:
                 # A daemon of ours answers Docker's clients too.
                 return response.status == 200 and not response.getheader("Server", "").startswith("Swarmlet/")
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
 

@@ -5,8 +5,6 @@ Engine it is busybox' server in an image that is made locally, because a lab mus
 registry.
 """
 
-from __future__ import annotations
-
 import io
 import shutil
 import sys

@@ -9,8 +9,6 @@ It prints "up" when it runs and continues when it reads a line: by then its netw
 connected. It exits if its input ends first, because the process that made the host was killed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -7,8 +7,6 @@ The host never writes to ROOT, ENVIRONMENT or this package: its changes are kept
 Of the machine it sees the devices, /tmp and the lab's directory, each at its own path.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

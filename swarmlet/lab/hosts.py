@@ -12,8 +12,6 @@ host at its addresses; packets to anywhere else have no route.
 Used by the lab and by the measurements of other products. Needs root. Blocking.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

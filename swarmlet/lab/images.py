@@ -4,8 +4,6 @@ A copy of the file is kept in the lab's directory; `engines` loads it into the e
 those that start later. Blocking.
 """
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 from pathlib import Path

@@ -4,8 +4,6 @@ It is written before the first process is started, so that any other command can
 was begun. It does not hold the nodes' state, which is looked up on the machine each time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -111,7 +109,7 @@ class NodeLayout:
         """Reads the node's id, which changes when it joins again; `node_id` if that fails. Blocking."""
         try:
             return str(json.loads((self.state_dir / "node.json").read_text())["node_id"] or self.node_id)
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return self.node_id
 
 
@@ -224,7 +222,7 @@ def load(directory: Path) -> Layout:
     path = directory / _LAYOUT_FILE
     try:
         text = path.read_text()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise NotFound(f"no lab in {directory}; `swarmlet lab up` makes one") from None
     except OSError as error:
         raise FailedPrecondition(f"cannot read {path}: {error.strerror}") from error

@@ -5,8 +5,6 @@ server that stalls shows as latency and not as fewer requests. Used by the demo,
 measurements; knows nothing of the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

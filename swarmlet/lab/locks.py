@@ -1,7 +1,5 @@
 """A lock for commands that change the same files at the same time."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

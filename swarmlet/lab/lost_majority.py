@@ -1,7 +1,5 @@
 """The chapter of both demos in which a second manager dies, and then a replica crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

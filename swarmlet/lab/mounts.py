@@ -1,7 +1,5 @@
 """Mounts file systems by system calls. Standard library alone: the first process of a host uses it."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -11,8 +11,6 @@ Established connections go silent, as when a cable is pulled: neither side is no
 per cut node, so that healing only deletes them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

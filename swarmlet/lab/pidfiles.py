@@ -8,8 +8,6 @@ A process is named by a path in the lab's directory, which is also its marker. A
 has no directory for pid files, and only these markers.
 """
 
-from __future__ import annotations
-
 import fcntl
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Stops and starts a whole lab of any kind, with its services and data. Both can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

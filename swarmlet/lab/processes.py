@@ -6,8 +6,6 @@ its node, if there is one. Everything is read from /proc. A Mac can only have a 
 virtual machines, which has `pidfiles`; there, psutil finds the processes without one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

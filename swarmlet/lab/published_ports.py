@@ -4,8 +4,6 @@ Nodes are Ready before they have reported that their tasks are gone, so the stor
 nodes therefore connect to their own ports, as for `network diagnose`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection

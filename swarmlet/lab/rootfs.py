@@ -7,8 +7,6 @@ Python. It does not contain the package `swarmlet` itself: hosts use the one tha
 Needs root, and for a new environment what `pip install` needs. Blocking.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

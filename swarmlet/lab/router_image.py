@@ -1,7 +1,5 @@
 """An image of Traefik for labs, which have no registry: from this machine's program or engine. Blocking."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

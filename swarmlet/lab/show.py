@@ -1,7 +1,5 @@
 """The output of the demos, and the steps that they share."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The state of a lab's nodes, as its managers and this machine see it: the same for every kind of lab."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod

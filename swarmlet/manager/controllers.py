@@ -1,7 +1,5 @@
 """The controllers that a leading manager runs, one loop each (`reconcile.ReconcileLoop`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A manager that is unreachable counts with the level that it last reported. If it
 version, it cannot apply the log entry that raised the level, and stops there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from functools import partial

@@ -1,7 +1,5 @@
 """The gRPC services for agents on the mutual-TLS port: thin adapters without rules of their own."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
@@ -137,7 +135,7 @@ class ForwardedCallsService(dispatcher_pb2_grpc.ForwardedCallsServicer):
             return await self.renew(node, request.csr_pem)
 
     @asynccontextmanager
-    async def _node_of(self, context: _Context) -> AsyncGenerator[Peer, None]:
+    async def _node_of(self, context: _Context) -> AsyncGenerator[Peer]:
         """Yields the node whose call this is, and reports the block's errors."""
         async with reporting_errors(context, self.service.leader_address):
             yield forwarded_node(context, self.is_removed)

@@ -1,7 +1,5 @@
 """How often nodes send heartbeats, and how many of them may be missed."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 HEARTBEAT_SECONDS = 1.0

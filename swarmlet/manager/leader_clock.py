@@ -5,8 +5,6 @@ leader keeps to the unstepped clock until the step is stored, so no controller s
 `store.clock_steps` then takes the step out of durations. Certificates are judged by the machine's own clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

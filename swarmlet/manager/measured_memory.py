@@ -3,8 +3,6 @@
 Filled by the dispatcher, read by the scheduler. Not stored: agents send it again in every session.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from itertools import islice

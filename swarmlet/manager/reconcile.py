@@ -7,8 +7,6 @@ every key once. After a conflict, a plan is made again from newer state. Control
 a little at a time: heartbeats and elections run on the same event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
@@ -236,7 +234,7 @@ class ReconcileLoop:
         """Applies one edit to the transaction. An exception in it does not block the other edits."""
         try:
             edit(transaction)
-        except (AlreadyExists, Conflict, NotFound):
+        except AlreadyExists, Conflict, NotFound:
             raise
         except Exception as error:
             log.exception("plan not committed", controller=self._controller.name, key=str(key))

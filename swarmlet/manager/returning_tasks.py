@@ -10,8 +10,6 @@ this: it finds a task that was replaced, and `_is_wanted` finds what has changed
 is the model. `orchestrator.stand_ins` delays the stand-ins of tasks that must not run twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from copy import deepcopy
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ A job keeps its progress in the store and reads it when it starts, as it must fo
 needs no retry loop of its own for a write that was not committed: it lets the error out, and starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final

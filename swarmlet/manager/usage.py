@@ -3,8 +3,6 @@
 Filled by the dispatcher, read by the autoscaler and the scheduler. Not stored: each leader collects anew.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 

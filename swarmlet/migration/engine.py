@@ -3,8 +3,6 @@
 Secrets pass through here, so output is read from pipes: `session.run` would keep it in a temporary file.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import shlex
@@ -107,7 +105,7 @@ class Engine(EngineClient):
                 message = (_last_json(content) or {}).get("message", f"status {response.status}")
                 raise EngineError(message, response.status)
             yield BytesIO(content)
-        except (ValueError, http.client.HTTPException):
+        except ValueError, http.client.HTTPException:
             raise CliError(f"the Docker Engine of {self.host} gave no valid response to {path}") from None
 
     def _run(self, command: str, stdin: bytes, *, closes_input: bool) -> bytes:

@@ -1,7 +1,5 @@
 """Describes operations in progress, such as updates, starts and drains, which are not problems. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple

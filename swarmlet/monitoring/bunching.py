@@ -3,8 +3,6 @@
 That is a note and no problem: all replicas serve, and moving a healthy task is the user's choice.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from copy import deepcopy

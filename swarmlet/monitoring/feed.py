@@ -5,8 +5,6 @@ tab only remembers its last number. A tab that is too far behind, because its br
 slowly, gets a new snapshot, so that nothing ever waits for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
@@ -76,7 +74,7 @@ class Feed(SharedPoller):
         """The current problems, inside a `wanted` block; None until the cluster has been read."""
         return self._view_model.problems if self._era else None
 
-    async def frames(self, last_mark: str = "") -> AsyncGenerator[Frame, None]:
+    async def frames(self, last_mark: str = "") -> AsyncGenerator[Frame]:
         """Yields the frames after `last_mark`, the mark of the reader's last frame; or first everything."""
         era, _, text = last_mark.partition(".")
         number = int(text) if text.isdecimal() and len(text) < 19 else 0

@@ -1,7 +1,5 @@
 """Counts a service's slots by state, and finds the reason why tasks are missing. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The state of the group of managers, as one manager sees it without asking the others."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The list of problems at one moment, as `swarmlet status` prints it. The dashboard's code finds them."""
 
-from __future__ import annotations
-
 import time
 from contextlib import aclosing
 from typing import TYPE_CHECKING

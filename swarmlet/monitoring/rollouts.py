@@ -4,8 +4,6 @@
 whether it is old. The leader stores what an update waits for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from copy import deepcopy
 from typing import Final

@@ -1,7 +1,5 @@
 """A background poller that all open tabs share, and that runs only while there are any."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

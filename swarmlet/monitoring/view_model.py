@@ -3,8 +3,6 @@
 Rows are written as JSON once, when they change, for all tabs and all snapshots.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping

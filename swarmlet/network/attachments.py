@@ -4,8 +4,6 @@ The engine reports this once, through the plugin, and never again while a contai
 file, which is replaced atomically at every change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -5,8 +5,6 @@
 managers' endpoint table. Every few seconds it repairs what other programs have changed in the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Derives one node's overlays from its desired state: their settings, and where their remote peers are."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface

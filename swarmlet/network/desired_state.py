@@ -4,8 +4,6 @@ What a change does not concern is taken from the previous state, as the same obj
 again, and those who compare two states skip it at once.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@
 kernel, and stays as it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

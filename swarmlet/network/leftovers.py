@@ -4,8 +4,6 @@ That is left when the state directory was deleted instead of leaving the swarm. 
 their ids from the new node, and its rules would go on publishing ports.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

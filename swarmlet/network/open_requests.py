@@ -4,8 +4,6 @@ The kernel knows no requests, but it knows which end of a connection has sent da
 client, it probably waits for a response. A wrong conclusion only moves the stop signal within its time limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The specs, results and errors of this node's overlays. Plain values."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

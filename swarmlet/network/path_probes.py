@@ -9,8 +9,6 @@ of a starting task on the ingress network. Its kernel would try ARP for three se
 packets that wait for this address, including those of the task's first clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import defaultdict

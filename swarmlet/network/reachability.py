@@ -9,8 +9,6 @@ The model is Envoy's outlier detection: a path that keeps failing is ejected for
 measures the silence of paths; `connections.rules` says what it means for each task and its connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ Name, MAC and addresses are those that the engine had given to the old one, so t
 container ends. Established connections continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress

@@ -13,8 +13,6 @@ Tasks stop only once all nodes have passed all three. So other work runs beside 
     repair    checks the namespaces in which something has changed, one at a time
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ gets a copy of each reset, with the address that the client had asked for. The k
 TCP packet for it before the filter runs, so open it only while connections fail.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

@@ -4,8 +4,6 @@ The kernel's state keeps working without this process. DNS is served by sockets 
 the namespace.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ The driver adds and removes containers as the engine plugs them in and out. The 
 what every new endpoint table means for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -286,7 +284,7 @@ class Sandboxes:
         """Syncs the sandbox and returns its repairs. Ignores failures while its first sync is running."""
         try:
             return await sandbox.sync(partial(self._spec_for, sandbox), verify=verify)
-        except (SwarmletError, OSError):
+        except SwarmletError, OSError:
             if not sandbox.is_beginning:
                 raise
             # The task is still starting: the shutdown of other tasks must not wait for it.

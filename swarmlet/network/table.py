@@ -1,7 +1,5 @@
 """The interface between the agent and its node's networks: the endpoint table and its consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

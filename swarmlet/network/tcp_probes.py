@@ -4,8 +4,6 @@ The result is only reported. A probe goes to a closed port of the other node's i
 refuses that without a daemon, no program notices, and no container's own firewall is in the way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Collection, Mapping

@@ -4,8 +4,6 @@ asyncio's few default threads also sync files and prepare containers, which must
 load balancers. A `ThreadPoolExecutor` would keep all threads of its largest burst. Callers bound their calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The back ends read the counters. `TrafficCount`, and `sandboxes` for virtual IPs
 only grow. This process counts nothing, and reads nothing unless it is asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import add
 from typing import NamedTuple

@@ -13,8 +13,6 @@ For every virtual IP, in the namespace where it works:
   - all of this holds for packets that the namespace forwards too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

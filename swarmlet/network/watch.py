@@ -9,8 +9,6 @@ would hide another program's. So a namespace that this process has written to is
 writes nothing, and causes no other.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import threading
@@ -116,7 +114,7 @@ class NamespaceWatch:
                 self._enter()
                 has_events = self._drain_events()
                 self._digest = hash(tuple(self._listings()))
-            except (SwarmletError, OSError):
+            except SwarmletError, OSError:
                 # Such as ENOBUFS for lost events. If the cause lasts, the namespace is checked at every poll.
                 self._close_sockets()
                 return True

@@ -5,8 +5,6 @@ other. Any other node reports that it is unavailable, since nothing would reach 
 never on the host, such as a router's, is ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

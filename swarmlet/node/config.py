@@ -1,7 +1,5 @@
 """The configuration that a daemon is started with."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Warnings on a node that cannot reach its swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The daemon process: signals, the state directory, and the servers through which clients reach its node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -6,8 +6,6 @@ starts a DNS fallback of its own, redirects DNS to itself again, and then tells 
 daemon that was only frozen.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -4,8 +4,6 @@ A member that cannot reach its swarm by itself joins it in the same way. It prov
 keeps its id and its role.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

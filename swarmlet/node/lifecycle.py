@@ -1,7 +1,5 @@
 """A node's life cycle: it creates, joins, restores, unlocks and leaves a swarm, one operation at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -336,7 +334,7 @@ class Node:
             raise FailedPrecondition(WORKER)
         return self.swarm, self.swarm.manager
 
-    def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse, None]:
+    def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse]:
         """Yields a backup of the cluster's state; on managers only."""
         _, manager = self._require_manager()
         from swarmlet.node.backup.recovery import backup
@@ -435,7 +433,7 @@ class Node:
     @contextlib.asynccontextmanager
     async def _new_keystore(
         self, choice: RuntimeChoice, identity: Identity, lock: pb.ManagerLock
-    ) -> AsyncGenerator[KeyStore, None]:
+    ) -> AsyncGenerator[KeyStore]:
         """Yields the key store for entering a new swarm. If the block fails, the node is in none."""
         self._state.forget_swarm()
         self._state.save_runtime(choice)

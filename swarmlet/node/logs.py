@@ -1,7 +1,5 @@
 """How the daemon logs: structlog to stderr, key=value or one JSON object a line."""
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

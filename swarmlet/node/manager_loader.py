@@ -4,8 +4,6 @@ A worker does without it. So modules that every daemon imports name it only in a
 inside a function that runs after `load`. `tests/e2e/nodes/test_light_workers.py` checks that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

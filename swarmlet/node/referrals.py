@@ -8,8 +8,6 @@ A referral is only an address to try. Whoever listens there still has to prove t
 swarm, and the leader decides whether the node is still a member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl
@@ -86,7 +84,7 @@ class KnownMembers:
         """Returns the saved addresses by node id; none if the file is missing or damaged."""
         try:
             return {node_id: str(address) for node_id, address in json.loads(self.path.read_text()).items()}
-        except (OSError, ValueError, AttributeError):
+        except OSError, ValueError, AttributeError:
             return {}
 
     def _choose(self, nodes: Sequence[pb.NodeAddress]) -> dict[str, str]:

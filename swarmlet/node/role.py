@@ -1,7 +1,5 @@
 """Gives a node the role that the leader wants it to have."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ After a restart was announced, the node's tasks stay where they are. At a shutdo
 wait has a limit: the daemon also stops if there is no leader, or one that knows no announcements.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

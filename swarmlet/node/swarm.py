@@ -5,8 +5,6 @@ store the managers' log) ends the daemon. The manager's code is imported where i
 `manager_loader`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

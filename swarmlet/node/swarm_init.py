@@ -3,8 +3,6 @@
 Also validates and applies the settings given with `--force-new-cluster`. Called by the daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -7,8 +7,6 @@ The failures are kept in memory, because the task history may be too short for t
 those that are still stored.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ A filter reads a task's requirements once, and then reports what each node lacks
 SwarmKit's (manager/scheduler/filter.go), except for the text after the colons.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs the scheduler's filters for other code that chooses a node, such as volume moves and restores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 

@@ -4,8 +4,6 @@ Used by the node set. A reservation is always a number; a task is given that man
 number itself if the node has no names, as SwarmKit does it (api/genericresource).
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 

@@ -5,8 +5,6 @@ rebuilt only when the stored node has changed. Otherwise only the changed tasks 
 of a pass over a large cluster depends on how much has changed.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ depend on that node. `guarded_share` says when not even the loss of a node lets 
 The manual prints the result as a table, in docs/reference/replacement.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import timedelta
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 A slot has two tasks during an update or a move, and while its node is down, but it is one replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 
 from swarmlet.api import pb

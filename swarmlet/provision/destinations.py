@@ -1,7 +1,5 @@
 """Finds the hosts of nodes: how this user logs in to each through ssh."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Waits for the drain of a node, for `node update`, `node upgrade`, `node reboot` and `node rm`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

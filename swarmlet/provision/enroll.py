@@ -3,8 +3,6 @@
 Each step compares what is with what should be, so a command that was interrupted can be run again.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

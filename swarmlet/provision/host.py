@@ -1,7 +1,5 @@
 """A host that Swarmlet is installed on through ssh, step by step. The steps are in `files/bootstrap.sh`."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Turns the overlay filter on after an upgrade, in a swarm that is older than the filter."""
 
-from __future__ import annotations
-
 import click
 
 from swarmlet.api import pb

@@ -4,8 +4,6 @@ The playbook packs this package, and runs it on a manager with the Python of the
 this may import only dependencies that every release has, and `packaging`, which is packed too.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

@@ -1,7 +1,5 @@
 """Waits for a promoted node to become a manager."""
 
-from __future__ import annotations
-
 from swarmlet.client import pb
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError

@@ -4,8 +4,6 @@ Nodes are not drained: a daemon moves its tasks away when its host shuts down, a
 services come back also if this command is interrupted. Only a disruption budget may need a drain.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ node cannot take part in a rolling restart, and if it is a manager there may be 
 down already, so installing there disturbs nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The reasons for which `node rm --uninstall` refuses, each with its remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 The entry goes last, so an interrupted command still finds the node and its host when it is run again.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import suppress

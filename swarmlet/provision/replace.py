@@ -4,8 +4,6 @@ A former node loses its vote before the host joins, and its entry only after the
 then a label on the entry keeps its role, so an interrupted command can be run again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

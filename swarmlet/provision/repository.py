@@ -1,7 +1,5 @@
 """Reads a swarm's state from its backup repository, on a host that has an engine but no swarm yet."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Sequence

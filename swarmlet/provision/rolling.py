@@ -6,8 +6,6 @@ that is being upgraded may keep no records yet. So an interrupted run can be rep
 computer.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager

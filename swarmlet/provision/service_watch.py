@@ -3,8 +3,6 @@
 It polls instead of watching, because the manager that answers may be the next to restart.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

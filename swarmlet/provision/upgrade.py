@@ -1,7 +1,5 @@
 """Upgrades nodes to this version through ssh, one at a time. `playbook` calls the same safeguards."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The refusals of an upgrade for the versions that the nodes run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Waits for conditions, and for work on several hosts at once."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@
 depend on this module: any timeout is safe. No I/O; times are seconds on the caller's monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The consensus interface, through which other packages use Raft."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 

@@ -35,8 +35,6 @@ How it differs from PySyncObj 0.3.17; each point corrects a defect:
     stops this manager, which keeps them.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from swarmlet.api import pb

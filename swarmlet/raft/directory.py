@@ -3,8 +3,6 @@
 Used by `node`, and by the daemon for work on the files while no manager runs.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmlet.api.errors import SwarmletError

@@ -6,8 +6,6 @@ and nothing that is sent says that anything is on disk. What needs any of that w
 All that is sent are heartbeats, and replies that neither confirm nor reject.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from swarmlet.api import pb

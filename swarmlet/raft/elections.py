@@ -4,8 +4,6 @@ A follower that hears no leader first asks whether it would win; only then does 
 that hears a leader does not vote, unless that leader asked for the election.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import structlog

@@ -7,8 +7,6 @@ three fields, of which the file id is random, and to its own place, so that it c
 moved within the file or to another. CRCs cover sealed bytes: finding damage takes no key.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -4,8 +4,6 @@ The commit index only covers entries that were compared with this leader's log, 
 truncated at a real conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmlet.api import pb

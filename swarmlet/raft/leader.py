@@ -5,8 +5,6 @@ So a late or repeated reply cannot make the leader send acknowledged entries aga
 them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

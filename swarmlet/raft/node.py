@@ -5,8 +5,6 @@ due, and syncs the journal once per round in a thread, so writes that arrive tog
 Heartbeats and reads continue during a slow sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The interfaces between one manager's Raft and whatever carries its messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Protocol

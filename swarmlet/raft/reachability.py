@@ -6,8 +6,6 @@ keeps requesting votes from all others, and those that do not respond are unreac
 whether their senders still have a leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from swarmlet.api import pb

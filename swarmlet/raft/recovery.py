@@ -13,8 +13,6 @@ would lose it. The price is that a write may take effect whose caller was told
 "unknown", which is what that answer means.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

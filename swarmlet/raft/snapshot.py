@@ -6,8 +6,6 @@ every manager seals with its own key. The file is replaced atomically, so there 
 or none. Nothing in here holds more than a few pieces in memory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

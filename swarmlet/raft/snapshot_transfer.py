@@ -4,8 +4,6 @@ Used by `node`, whose rounds never wait for any of this. Work on files runs in t
 they do not hold up the event loop; `core` gets the results as events of the next round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator

@@ -11,8 +11,6 @@ before anything is counted or promised; its journal, which never syncs; its tran
 any caller and unpickles what it sends; and its clock and random timeouts, which no simulation can set.
 """
 
-from __future__ import annotations
-
 import random
 import time
 import zlib

@@ -4,8 +4,6 @@ Used by `node` only, on its loop. One timer serves any number of syncs: most are
 short that setting a timer for each would take a good part of their time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -9,8 +9,6 @@ keep up itself, with a disk that hangs for instance, stops reading.
 The owner decides how connections are made, and which are accepted: see `transport.dialer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

@@ -6,8 +6,6 @@ large, entries that do not follow each other, and commands that could not be rea
 here. `follower` checks for contradictions to this manager's own log.
 """
 
-from __future__ import annotations
-
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 Used by `node` only, on its loop. None waits for ever: `stop` answers all that are left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

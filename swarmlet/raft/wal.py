@@ -22,8 +22,6 @@ an empty frame, so that damage to the rest of it is never taken for a write that
 cut short.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

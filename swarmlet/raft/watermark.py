@@ -6,8 +6,6 @@ disk. It is therefore never ahead of what was durable, and after a power loss it
 Versions that do not know it leave it behind too: it names the journal file that it is about.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

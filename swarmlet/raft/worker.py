@@ -4,8 +4,6 @@ Used by `node` for every sync of the journal, so a call costs two wake-ups and n
 else: concurrent.futures costs several times that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

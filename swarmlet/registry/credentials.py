@@ -1,7 +1,5 @@
 """Credentials for a registry, in the form of Docker's header X-Registry-Auth, in which services keep them."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping
@@ -26,7 +24,7 @@ def decode(header: bytes) -> dict[str, Any]:
     encoded = header.strip().rstrip(b"=").translate(_URL_SAFE)
     try:
         return _parse(base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # Without the cause, which may quote the credentials.
         raise ValueError from None
 
@@ -35,7 +33,7 @@ def decode_stored(auth: bytes) -> dict[str, Any]:
     """Decodes the credentials in a service's spec, which may also be plain JSON; empty if malformed."""
     try:
         return _parse(auth) if auth.lstrip().startswith(b"{") else decode(auth)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
 

@@ -5,8 +5,6 @@ credentials are sent only if the registry asks for them, to it or to the token s
 never to a registry that it redirects to. They are never part of an error.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import ipaddress
@@ -170,7 +168,7 @@ def _request_endpoint(
             )
     except requests.ConnectionError as error:
         raise RegistryUnreachable(f"cannot connect to {name}: {innermost(error)}") from error
-    except (requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError):
+    except requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError:
         # Without the address, which may have a password.
         raise RegistryError(f"the address of the proxy or token service for {name} is invalid") from None
     except requests.RequestException as error:

@@ -4,8 +4,6 @@ Reads the engine's own configuration, so that nothing has to be configured twice
 registries and the directory of certificates.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import ssl
@@ -67,7 +65,7 @@ def addresses_of(name: str) -> list[Address]:
     """Resolves a hostname to its IP addresses; empty if that fails."""
     try:
         candidates = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return [ipaddress.ip_address(str(address[0]).partition("%")[0]) for *_, address in candidates]
 

@@ -1,7 +1,5 @@
 """The parts of an image's archive that all engines load: an OCI layout with Docker's `manifest.json`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tarfile

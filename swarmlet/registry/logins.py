@@ -3,8 +3,6 @@
 The `docker` package finds them, and runs credential helpers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import warnings
@@ -36,7 +34,7 @@ def login_for(image: str) -> bytes:
         return _resolve(path.read_text(encoding="utf-8-sig"), registry)
     except FileNotFoundError:
         return b""
-    except (OSError, ValueError, TypeError, AttributeError, KeyError):
+    except OSError, ValueError, TypeError, AttributeError, KeyError:
         # The package does not check the form of what it reads, and its errors may show a part of it.
         raise FailedPrecondition(f"cannot read the registry credentials in {source}") from None
 

@@ -3,8 +3,6 @@
 Otherwise, nodes that pull the same tag at different times may run different images.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@
 Only the form is looked at: no registry is asked.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Self

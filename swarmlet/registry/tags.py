@@ -1,7 +1,5 @@
 """Checks which digest a tag has now, for services that follow it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Python's tarfile writes neither holes nor extended attributes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl
@@ -69,7 +67,7 @@ class ChangedWhileRead(FailedPrecondition):
     """The archive is complete, but some of its files were written to meanwhile."""
 
 
-async def pack(directory: Path) -> AsyncGenerator[bytes, None]:
+async def pack(directory: Path) -> AsyncGenerator[bytes]:
     """Yields the directory as a tar archive.
 
     Raises FailedPrecondition; ChangedWhileRead only after the last chunk.

@@ -16,8 +16,6 @@ that may have started or ended long ago. The method must detect that and adopt t
 Coroutines, on the daemon's event loop; nothing may block it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
@@ -263,12 +261,12 @@ class Runtime(Protocol):
 
     def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         """Inspects, exports, imports, marks or removes a local volume. Raises SwarmletError."""
 
     def image_call(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+    ) -> AsyncGenerator[pb.ImageAnswer]:
         """Inspects, exports, loads or removes a pushed image. Raises SwarmletError."""
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:

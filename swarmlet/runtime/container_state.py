@@ -1,7 +1,5 @@
 """The state of a task's container or program, and what the controllers of both runtimes share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager, suppress

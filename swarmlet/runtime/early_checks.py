@@ -8,8 +8,6 @@ images of MySQL and PostgreSQL first run a temporary server on a Unix socket, an
 against that. For such a task the check runs again once it listens, or when Docker would run it first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The address of a Docker Engine, without importing an HTTP client, which costs a process 8 MiB."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 Called by the runtimes while they prepare a task. Variables that the user sets take precedence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 

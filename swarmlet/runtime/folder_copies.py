@@ -4,8 +4,6 @@ Releases up to 0.3 gave each task such a copy, and those up to 0.4 one of a file
 Everything blocks, and raises OSError.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

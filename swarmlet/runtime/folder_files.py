@@ -7,8 +7,6 @@ Tasks change the folder meanwhile, and may plant links in it. So each step names
 directory, and follows no link. New files are made beside the folder, and renamed into it. Everything blocks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil
@@ -191,7 +189,7 @@ class Folder:
                         _take_owner(origin, root, engine_uid=source.parent.stat().st_uid)
                     project_fingerprints = {version[_FINGERPRINT] for version in _read_record(root).laid}
                     return _move_entries(origin, root, "", project_fingerprints)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return True
 
     def take_over(self, source: Path, below: PurePosixPath) -> None:

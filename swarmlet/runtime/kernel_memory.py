@@ -3,8 +3,6 @@
 Supports both versions of control groups. All calls block, so make them in a thread.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Called by the runtimes and the lab. A pid alone is never trusted, because the kernel reuses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -4,8 +4,6 @@ Anybody who may create configs can write such an archive, so it is not trusted: 
 folders that the archive itself has made, and within limits.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

@@ -6,8 +6,6 @@ written to a disk and never logged. Template functions and context are SwarmKit'
 Only the files of a Compose project, which may be large, executable or writable, are on the disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

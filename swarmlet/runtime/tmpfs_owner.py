@@ -5,8 +5,6 @@ directory. A link that is named by the state directory points to them, so that t
 finds old files. Called by the daemon and the lab; blocking.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

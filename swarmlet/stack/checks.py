@@ -4,8 +4,6 @@ Mistakes within a Compose file are found by `compose.validation`. The rules here
 applies them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from functools import partial

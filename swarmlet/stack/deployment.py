@@ -4,8 +4,6 @@ New data of secrets and configs is only stored. A service gets it in its own upd
 reached keeps all that it had, and the same stack can be planned and deployed again at any point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from copy import deepcopy

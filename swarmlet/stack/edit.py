@@ -3,8 +3,6 @@
 So settings that a Compose file cannot express stay, as do changes that others have made meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

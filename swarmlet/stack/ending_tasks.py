@@ -3,8 +3,6 @@
 Until then they may still write to their volumes, so nothing may be deployed in their place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from swarmlet.api import pb

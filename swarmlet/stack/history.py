@@ -1,7 +1,5 @@
 """Derives a stack's deployments from its services' revisions, and the order in which they end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy

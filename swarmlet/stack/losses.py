@@ -1,7 +1,5 @@
 """Asks the cluster what a change would lose, for commands, dry runs and the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

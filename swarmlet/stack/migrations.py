@@ -3,8 +3,6 @@
 It never runs their earlier version, which may fail on the new schema, or repeat a seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import deepcopy
 

@@ -1,7 +1,5 @@
 """What has become of a stack's past deployments, by its services' revisions and tasks. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from swarmlet.api import pb

@@ -5,8 +5,6 @@ since. Settings are compared and named as an export writes them, so a warning na
 no values, which may be passwords.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ An existing network is never changed. A secret or config with other data gets a 
 service gets with the rest of its spec, in one update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 For dry runs and the dashboard. It only reads, and never has the data of a secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ value. The rule needs no record of earlier deployments, and holds for those of e
 Names of objects, images and paths are no free text: nobody could read a page without them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Replaces the names of networks, secrets and configs in a service's spec by their ids."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from swarmlet.api import pb

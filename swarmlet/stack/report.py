@@ -1,7 +1,5 @@
 """A preview as text for people, and as JSON for scripts and the dashboard. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final

@@ -7,8 +7,6 @@ The new revision of a service records the dependents that are to follow it. So a
 between the two is completed by the next, and no other difference in age restarts anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 

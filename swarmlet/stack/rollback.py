@@ -1,7 +1,5 @@
 """What a rollback of a service or of a stack would store, so that its losses can be shown first."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The new owner gets the route while the old one still has it, and the old one giv
 converged. Routers use whichever has tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

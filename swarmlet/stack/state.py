@@ -1,7 +1,5 @@
 """Reads the objects of the cluster that the plan for a stack depends on."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol

@@ -1,7 +1,5 @@
 """Plans changes to a stack from specs that the swarm has stored, without Compose files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ different nodes, a backup service that mounts both could never run. Nor could th
 claimed a volume of both on a node that is too small for it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence, Set
 from contextlib import suppress

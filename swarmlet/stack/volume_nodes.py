@@ -1,7 +1,5 @@
 """The nodes on which a group of services can have its new volumes, as the scheduler's filters judge them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from copy import copy

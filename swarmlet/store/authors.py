@@ -8,8 +8,6 @@ clients, and `manager.reconcile` for each controller. Calls that may be forwarde
 author in their `CallOptions` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Queries about the certificates of routes, for control, the dispatcher and the leader's controllers."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.rules.routes.certificates import served_content
 from swarmlet.rules.routes.spec import wildcard_of

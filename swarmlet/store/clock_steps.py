@@ -4,8 +4,6 @@
 controllers measure with the copies from here. Never store a time from such a copy: it would be moved twice.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from typing import Any

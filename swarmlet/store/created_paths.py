@@ -1,7 +1,5 @@
 """Finds the nodes that have the paths which a task would otherwise create: see `rules.data.created_paths`."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.taskstate import has_run
 from swarmlet.rules.data.created_paths import WATCHED_PATHS_MAX, created_paths, lacks_path, path_holders

@@ -3,8 +3,6 @@
 Shared by the leader, which applies them, and `control`, which explains them to users.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from copy import deepcopy

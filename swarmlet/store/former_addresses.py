@@ -4,8 +4,6 @@
 without other free addresses assigns them to anybody.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.store.transaction import Transaction
 

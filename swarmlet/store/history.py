@@ -7,8 +7,6 @@ drops the same old ones. They are kept encoded, which takes a fraction of a mess
 The limits are rules of `Store.apply`: other ones need a new feature level.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator

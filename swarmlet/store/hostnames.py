@@ -1,7 +1,5 @@
 """Keeps the constraints that name a host true when that host is renamed."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from swarmlet.api import pb

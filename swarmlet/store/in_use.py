@@ -3,8 +3,6 @@
 `rules.services.in_use` has the definition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from swarmlet.api import pb

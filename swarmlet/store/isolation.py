@@ -14,8 +14,6 @@ and the start of many tasks would otherwise take a sync for each step of each co
 Nothing here is replicated. A new leader has applied all earlier entries before it proposes one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Which of a service's revisions are still in effect, and which files they stem from. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ For both control (`service run`) and the orchestrator (`pre_start`). The schedul
 like other tasks, but they are in no slot of their service: see `slot_key` and the index "one_off".
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from swarmlet.api import pb

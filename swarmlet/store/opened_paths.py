@@ -1,7 +1,5 @@
 """The paths that lose their access rules when services change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from swarmlet.api import pb

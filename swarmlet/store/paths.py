@@ -5,8 +5,6 @@ of their own. So a path has one claim for each node, told apart by their numbers
 that use it. A path on a shared file system has no claim.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """Queries about routes, for control, the dispatcher, the dashboard and the leader's controllers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -4,8 +4,6 @@ A restored swarm may be a rehearsal beside the real one, with the same repositor
 authority and notification URL. So it begins nothing by itself that reaches outside.
 """
 
-from __future__ import annotations
-
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.store.tables import Tables

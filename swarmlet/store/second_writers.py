@@ -4,8 +4,6 @@ The scheduler lets a replica wait for them, and control refuses a `service run`.
 `rules.data.writers` says which programs exclude each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 

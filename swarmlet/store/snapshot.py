@@ -4,8 +4,6 @@ The bytes are those of one `StoreSnapshot`. Protobuf joins repeated fields, so i
 ones, and read field by field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from itertools import chain

@@ -5,8 +5,6 @@ production's before its own is created, and after that is removed. The record is
 a network is there before a stack's first task and after its last. `network.dns.names` applies it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import chain
 

@@ -4,8 +4,6 @@ One event loop, no locks. Between two awaits the tables do not change, so a read
 that does not await sees one consistent state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable, Iterator
@@ -244,7 +242,7 @@ class Store:
                 await self._wait_for_turn(ticket)
             try:
                 outcome = await self._propose(entry)
-            except (UnknownOutcome, asyncio.CancelledError):
+            except UnknownOutcome, asyncio.CancelledError:
                 self._queue.doubt(ticket)
                 raise
         finally:

@@ -6,8 +6,6 @@ consistent copy of a table for a snapshot is a shallow copy.
 Every method that reads objects records that in `reads`, on which `isolation` depends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import count
 from typing import Any, Generic, TypeVar

@@ -1,7 +1,5 @@
 """Time slicing: keeps iterations of the event loop short when many callers have much to compute."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

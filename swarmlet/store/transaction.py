@@ -4,8 +4,6 @@
 function; nothing here commits, waits or changes the tables.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -126,7 +124,7 @@ class Transaction:
         is_first = not self._changes
         try:
             unit(self)
-        except (Conflict, NotFound, AlreadyExists):
+        except Conflict, NotFound, AlreadyExists:
             self._roll_back()
             return True
         fits = len(self._changes) <= CHANGES_MAX and self.size_bytes <= TRANSACTION_BYTES_MAX

@@ -8,8 +8,6 @@ until then let tasks overlap and fail over: those of a project's service that `c
 for its route, and those that uncover an image's files in a project's folder.
 """
 
-from __future__ import annotations
-
 import posixpath
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Runs the update state machine (`rules.services.updates`) for a service that is about to be stored."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from datetime import datetime
 

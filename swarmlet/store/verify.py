@@ -3,8 +3,6 @@
 For `system check` and for tests; a running manager has no time for it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 An update is applied only to the version that its writer has read, so all managers have the same base.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarmlet.api import pb

@@ -6,8 +6,6 @@ changes its node, the former node's copy is *superseded*: it gets a *mark* on it
 A *released* claim no longer holds any task, but still tells where the data was.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A watcher that falls too far behind does not hold up others: its next read raise
 read the view again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Parses and formats HOST:PORT addresses."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -5,8 +5,6 @@ named here. Whether the caller may act on the *object* of a request (a worker re
 task, say) is checked by the method itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -103,7 +101,7 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
     @asynccontextmanager
     async def _authorized_call(
         self, method: str, for_managers: bool, is_stream: bool, context: _Context
-    ) -> AsyncGenerator[_Call, None]:
+    ) -> AsyncGenerator[_Call]:
         """Authorizes a call for the block, and aborts it when its node loses the right to it."""
         peer = await self._check(method, for_managers, context)
         call = _Call(is_managers_stream=is_stream and for_managers)

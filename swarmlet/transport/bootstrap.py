@@ -19,8 +19,6 @@ shows a token. `node` runs the server on managers and calls `join`; the server's
 whether a token is valid, and which id the new node gets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import math
@@ -284,7 +282,7 @@ async def renew(
 
 
 @asynccontextmanager
-async def _manager_client(address: str, timeout_seconds: float) -> AsyncGenerator[_Client, None]:
+async def _manager_client(address: str, timeout_seconds: float) -> AsyncGenerator[_Client]:
     """Yields a client that has found the manager's port, and limits the time of the block."""
     host, port = split_address(address)
     if port + PORT_OFFSET > 65535:

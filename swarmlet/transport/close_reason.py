@@ -1,7 +1,5 @@
 """Encodes and decodes the reason for which an agent's session is closed."""
 
-from __future__ import annotations
-
 import grpc
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The base of asyncio protocols that write to their connection."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

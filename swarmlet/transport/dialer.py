@@ -5,8 +5,6 @@ carries the messages of `raft.transport`, or an agent's session. It keeps the ce
 with; the manager closes connections of removed nodes, and ignores managers that were demoted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Messages on a connection without gRPC: each is preceded by its length."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

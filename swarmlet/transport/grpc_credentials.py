@@ -4,8 +4,6 @@ Every gRPC port and connection between nodes is made with this module. `authoriz
 call what.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 

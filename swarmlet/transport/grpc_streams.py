@@ -4,8 +4,6 @@ If a stub is given an asynchronous iterator, gRPC never closes it, and keeps wai
 ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
@@ -20,14 +18,14 @@ _FAILED_WRITE = "Internal error from Core"
 
 
 @asynccontextmanager
-async def sending(call: Any, messages: AsyncIterator[Any]) -> AsyncGenerator[None, None]:
+async def sending(call: Any, messages: AsyncIterator[Any]) -> AsyncGenerator[None]:
     """Writes the messages to the call in the background, and cancels the call when the block ends."""
     async with in_background(call, _write_all(call, messages)):
         yield
 
 
 @asynccontextmanager
-async def in_background(call: Any, work: Coroutine[Any, Any, None]) -> AsyncGenerator[None, None]:
+async def in_background(call: Any, work: Coroutine[Any, Any, None]) -> AsyncGenerator[None]:
     """Runs `work` in the background until the block ends; when the work fails, so does the call."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or (done.exception() and call.cancel()))

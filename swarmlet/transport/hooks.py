@@ -1,7 +1,5 @@
 """The HTTP side of a service's hook, which the dashboard and the routers' agents both serve."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

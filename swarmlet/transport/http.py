@@ -4,8 +4,6 @@ Importing aiohttp takes a third of a second and 11 MiB. Code that every daemon r
 only when it is needed, in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl
@@ -62,7 +60,7 @@ class HttpServer:
         """Reads the body and calls the handler. An incomplete or oversized body gets status 400."""
         try:
             body = await _read(request.content, self._body_bytes_max)
-        except (aiohttp.http.HttpProcessingError, web.RequestPayloadError, OSError):
+        except aiohttp.http.HttpProcessingError, web.RequestPayloadError, OSError:
             return 400, {}, b"the request is not complete"
         if body is None:
             return 400, {}, f"the request is larger than {self._body_bytes_max} bytes".encode()

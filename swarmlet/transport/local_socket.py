@@ -1,7 +1,5 @@
 """Creates a Unix socket that only its owner may open, without a moment of wider permissions."""
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import TYPE_CHECKING

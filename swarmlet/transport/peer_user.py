@@ -1,7 +1,5 @@
 """The user at the other end of a Unix socket, as the kernel reports it: a client cannot choose it."""
 
-from __future__ import annotations
-
 import asyncio
 import pwd
 import socket

@@ -4,8 +4,6 @@ Certificates are checked against the roots that the node trusts; `authorization`
 may do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

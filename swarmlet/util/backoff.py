@@ -1,7 +1,5 @@
 """Exponential backoff: the delays between the attempts of one operation."""
 
-from __future__ import annotations
-
 
 class Backoff:
     """Delays that grow by `factor` from `seconds_min` up to `seconds_max`."""

@@ -1,7 +1,5 @@
 """Lets concurrent callers share one run of an action that always works on the newest state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The difference between two texts, with a limit on the work that finding it takes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from difflib import Match, SequenceMatcher

@@ -4,8 +4,6 @@ They are read where the engine reads them, so that nothing has to be configured 
 user may not read counts as not set.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import shlex

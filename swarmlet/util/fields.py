@@ -1,7 +1,5 @@
 """Lists of KEY=VALUE with commas between them: the long syntax of many flags."""
 
-from __future__ import annotations
-
 import re
 
 LONG_SYNTAX = re.compile(r"\w+=\w+(,\w+=\w+)*")

@@ -1,7 +1,5 @@
 """Atomic, durable file writes: a crash leaves the old or the new content, never a mixture."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A histogram for metrics: the code that measures owns it, and `node/metrics` exports it."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

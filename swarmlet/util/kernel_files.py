@@ -1,7 +1,5 @@
 """Helpers for the kernel's files and sockets that are polled, or kept open, for every task."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 

@@ -3,8 +3,6 @@
 Everything blocks, and by default looks into the network namespace of the calling thread.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct
@@ -87,7 +85,7 @@ def program_of(listener: PortSocket) -> str:
             timeout=_SS_TIMEOUT_SECONDS,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return UNKNOWN_PROGRAM
     line = next((line for line in done.stdout.splitlines() if f" ino:{listener.inode} " in line), "")
     match = re.search(r'users:\(\("([^"]+)"', line) or re.search(r"cgroup:\S*/([^/\s]+)", line)

@@ -1,7 +1,5 @@
 """Locks by key, for keys that come and go."""
 
-from __future__ import annotations
-
 import asyncio
 from weakref import WeakValueDictionary
 

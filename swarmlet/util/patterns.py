@@ -4,8 +4,6 @@ Python's `re` can take exponential time, and holds the interpreter's lock meanwh
 protect the event loop. All but plain searches therefore run in a process that ends itself at a time limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

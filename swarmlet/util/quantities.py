@@ -3,8 +3,6 @@
 Parsers raise ValueError with Docker's (that is, Go's) words.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
@@ -91,7 +89,7 @@ def parse_moment(text: str, now: datetime) -> datetime:
             return datetime.fromtimestamp(float(Decimal(text)), UTC)
         # Python would take a date's zone for its time of day. After a "-", the user may well mean that.
         moment = datetime.fromisoformat(re.sub(r"^(\d{4}-\d\d-\d\d)(?=[Z+])", r"\1T00:00", text))
-    except (ValueError, InvalidOperation, OverflowError, OSError):
+    except ValueError, InvalidOperation, OverflowError, OSError:
         raise ValueError(
             f'parsing time "{text}": want a time like 2013-01-02T13:23:37Z or a duration like 42m'
         ) from None
@@ -119,7 +117,7 @@ def parse_cpus(text: str) -> int:
     try:
         # Python would compute a power of ten of any size.
         nano = Fraction(text if _RATIONAL.fullmatch(text) else "") * 1_000_000_000
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         raise ValueError(f"failed to parse {text} as a rational number") from None
     if nano.denominator != 1:
         raise ValueError("value is too precise")

@@ -1,7 +1,5 @@
 """HTTP's `Retry-After` header (RFC 9110, section 10.2.3)."""
 
-from __future__ import annotations
-
 import sys
 
 
@@ -16,5 +14,5 @@ def parse_retry_after(text: str) -> float | None:
 
     try:
         return Retry(retry_after_max=sys.maxsize).parse_retry_after(text)
-    except (InvalidHeader, ValueError):
+    except InvalidHeader, ValueError:
         return None

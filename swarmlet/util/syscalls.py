@@ -4,8 +4,6 @@ Python omits them if it was compiled against old kernel headers or an old C libr
 builds use these versions, so that the tests cover what every user runs. Each raises OSError, as `os` does.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 

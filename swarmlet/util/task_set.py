@@ -1,7 +1,5 @@
 """A set of background asyncio tasks that are cancelled when their owner stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress

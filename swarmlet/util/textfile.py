@@ -1,7 +1,5 @@
 """Reads and decodes users' text files: UTF-8, or UTF-16 with a byte order mark, with any line ends."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import IO, Final

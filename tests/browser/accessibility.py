@@ -1,7 +1,5 @@
 """Checks a page's appearance and accessibility."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.browser.chromium import Page

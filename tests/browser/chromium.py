@@ -1,7 +1,5 @@
 """A headless Chromium, steered through its debugging protocol: real clicks, real keys, real pictures."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """A lab of real daemons with something to look at, and a browser that is let into its dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The dashboard's pages, and the widths and themes in which they are looked at."""
 
-from __future__ import annotations
-
 PAGES = (
     *("/", "/services", "/services/shop_web", "/stacks", "/stacks/shop", "/stacks/shop/edit", "/nodes"),
     *("/nodes/manager1", "/map", "/logs", "/logs?stack=shop", "/networks", "/networks/shop_default"),

@@ -4,8 +4,6 @@ With a directory as argument it puts every page there, in both themes, on a larg
 looked at after a change of the looks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

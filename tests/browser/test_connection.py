@@ -3,8 +3,6 @@
 The managers are in this process, before one store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time
@@ -235,7 +233,7 @@ class Diary:
 
     async def service_logs(
         self, _: object, options: pb.LogOptions, *__: object
-    ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    ) -> AsyncGenerator[pb.ServiceLogsResponse]:
         line = pb.LogLine(task_id="t", data=f"entry {len(self.entries)}".encode())
         line.timestamp.FromMilliseconds(1_000_200 + 100 * len(self.entries))
         self.entries.append(line)

@@ -3,8 +3,6 @@
 The manager is in this process, and runs no controllers.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

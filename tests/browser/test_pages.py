@@ -1,7 +1,5 @@
 """Every page and every action, as people see and use them."""
 
-from __future__ import annotations
-
 import getpass
 import json
 import os

@@ -1,7 +1,5 @@
 """The plots of the last hour, and the names on the map."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.browser.chromium import Browser

@@ -1,7 +1,5 @@
 """A rolling update and a failover of real tasks, as the page of their service shows them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

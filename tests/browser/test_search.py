@@ -1,7 +1,5 @@
 """The search of logs and the filter of events, on real daemons."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """What users do on a page while the manager still works on their request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

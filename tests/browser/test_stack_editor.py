@@ -1,7 +1,5 @@
 """Editing a stack, and rolling it back. The manager is in this process, and runs no controllers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

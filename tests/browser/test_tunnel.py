@@ -1,7 +1,5 @@
 """A page that came through `swarmlet dashboard`'s tunnel, when its manager restarts or is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Opens dashboard pages in a browser."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 

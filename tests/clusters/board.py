@@ -1,7 +1,5 @@
 """A live view of a lab's tasks, nodes and services, for waiting without polling."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Calls of a lab's control API, which are retried while it has no leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic

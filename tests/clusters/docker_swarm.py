@@ -4,8 +4,6 @@ Debian: `apt-get install docker.io iptables iproute2`. The engines are on hosts 
 a lab are, on a bridge without a way out; clients speak HTTP to an engine's unix socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -22,7 +22,7 @@ BACKLOG = 1024
 class Answering(asyncio.Protocol):
     is_stopping = False
 
-    def __init__(self, connections: "set[Answering]", none_left: asyncio.Event) -> None:
+    def __init__(self, connections: set[Answering], none_left: asyncio.Event) -> None:
         self.connections, self.none_left = connections, none_left
         self.received = b""
 
@@ -46,7 +46,7 @@ class Answering(asyncio.Protocol):
         if not keeps:
             self.transport.close()
 
-    def connection_lost(self, exc: "Exception | None") -> None:
+    def connection_lost(self, exc: Exception | None) -> None:
         self.connections.discard(self)
         if self.is_stopping and not self.connections:
             self.none_left.set()
@@ -59,7 +59,7 @@ class Echo(asyncio.DatagramProtocol):
         # Before Python 3.12 it is a DatagramTransport by its methods alone.
         self.transport = transport
 
-    def datagram_received(self, data: bytes, addr: "tuple[str, int]") -> None:
+    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         self.transport.sendto(data, addr)
 
 

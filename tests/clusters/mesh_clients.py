@@ -5,8 +5,6 @@ ends. Then one line of JSON: what came of either. Run inside of a container's ne
 namespace they are clients on its networks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

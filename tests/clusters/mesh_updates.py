@@ -4,8 +4,6 @@ The service is on an overlay and publishes a port. Clients use its service addre
 published port of every host from outside, both with new and with kept connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -7,8 +7,6 @@ requests on every node, from the end of the command that publishes it to the sta
 Only ports in host mode replace tasks. Such ports get no requests meanwhile: each belongs to one container.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

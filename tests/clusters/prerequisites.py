@@ -1,7 +1,5 @@
 """Reports what this machine lacks for a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """Updates a service of six replicas to its next version, and waits for the update's stages."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
 from tests.clusters.board import Board

@@ -1,7 +1,5 @@
 """Runs `service` commands with the command line of Swarmlet or of Docker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

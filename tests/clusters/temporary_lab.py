@@ -1,7 +1,5 @@
 """A lab that exists for the duration of a context."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator

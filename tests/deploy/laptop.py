@@ -1,7 +1,5 @@
 """A computer with nothing but Swarmlet and ssh, and the servers that it reaches."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Namespaces, as the hosts of the lab are, with a whole system in them: what insta
 there. They reach each other and the machine, and nothing else. Needs root.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Machines that the playbooks make a swarm of: the inventory, `play`, and what to ask of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Three managers on machines with systemd, a stack behind a route, and clients that keep requesting it."""
 
-from __future__ import annotations
-
 import http.client
 import shlex
 import socket

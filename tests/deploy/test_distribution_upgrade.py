@@ -3,8 +3,6 @@
 The system is exchanged for a new one. Swarmlet's files and the engine's data stay, as in an upgrade.
 """
 
-from __future__ import annotations
-
 import http.client
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The Ansible role's rules in a real firewalld: they admit other nodes, and change nothing else."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """docs/how-to/floating-address.md: keepalived with that page's configuration, on three machines."""
 
-from __future__ import annotations
-
 import re
 import time
 

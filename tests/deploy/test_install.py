@@ -1,7 +1,5 @@
 """`swarmlet system install` from the wheel alone, on a machine with systemd. The tests run in order."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

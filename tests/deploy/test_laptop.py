@@ -4,8 +4,6 @@ The servers have another Debian and Python than the laptop, no engine, and 1 GB 
 The tests run in order.
 """
 
-from __future__ import annotations
-
 import http.client
 import shlex
 import socket

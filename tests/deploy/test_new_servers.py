@@ -3,8 +3,6 @@
 The servers have another Debian and Python than the laptop, and no engine. The tests run in order.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """`swarm init USER@HOST`, `node add` and `node rm` on two machines with systemd. The tests run in order."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 

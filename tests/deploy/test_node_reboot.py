@@ -1,7 +1,5 @@
 """`node reboot` under load through a route, and over a tunnel, on machines with systemd."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

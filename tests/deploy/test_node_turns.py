@@ -1,7 +1,5 @@
 """Reboots and upgrades that meet or are interrupted, on three managers with systemd."""
 
-from __future__ import annotations
-
 import re
 import signal
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`node upgrade` of swarms that earlier releases have set up, on machines with systemd."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import urllib.request

@@ -4,8 +4,6 @@ For many minutes, and so on demand: `python -m pytest -m deploy tests/deploy`, a
 (the extra `deploy`) and the packages that the roles install.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import threading

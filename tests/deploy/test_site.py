@@ -1,7 +1,5 @@
 """The playbook site.yml on bare hosts: the first run, and a repeated one."""
 
-from __future__ import annotations
-
 import functools
 import socket
 from contextlib import suppress

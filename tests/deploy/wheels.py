@@ -1,7 +1,5 @@
 """Swarmlet and what it needs, as wheels, so that the machines ask no package index."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """Searches this machine's files and processes for a marker text, to show that a secret does not leak."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures with labs of three real managers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

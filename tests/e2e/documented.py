@@ -1,7 +1,5 @@
 """Wraps `swarmlet` so that the documentation's commands work in a lab with the process runtime."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The monotonic clock stays the machine's, as it does when NTP steps a host. gRPC'
 and so do the commands that are typed on a node. Import the fixture `hosts` to use them.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

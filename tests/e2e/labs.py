@@ -1,7 +1,5 @@
 """Labs of real daemons, driven by the command line as a user types it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

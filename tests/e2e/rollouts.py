@@ -1,7 +1,5 @@
 """Runs rollout commands in a lab and reads their results."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

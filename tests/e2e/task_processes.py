@@ -1,7 +1,5 @@
 """Finds the processes of sleeping tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmlet.lab import layout, processes

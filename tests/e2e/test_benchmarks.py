@@ -1,7 +1,5 @@
 """Smoke tests of the benchmarks. No timing is asserted."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The documentation's commands, page by page, as a reader types them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The `lab` commands: creating a cluster, injecting faults, and cleaning up."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

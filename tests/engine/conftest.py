@@ -1,7 +1,5 @@
 """The engine of these tests: the one that runs at the default socket, or else one of their own."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import uuid

@@ -1,7 +1,5 @@
 """The Docker runtime of a daemon on a private engine, and tasks for it."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Callable
 

@@ -1,7 +1,5 @@
 """A private Docker Engine, and an image without a registry. For tests and benchmarks; needs root."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json
@@ -258,7 +256,7 @@ def root_file_system() -> bytes:
 def _answers(url: str) -> bool:
     try:
         docker.APIClient(base_url=url, version="auto", timeout=5).close()
-    except (docker.errors.DockerException, requests.RequestException):
+    except docker.errors.DockerException, requests.RequestException:
         return False
     return True
 

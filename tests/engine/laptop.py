@@ -1,7 +1,5 @@
 """A laptop's user, who is not root but may use an engine, like a member of the group docker."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A real registry that requires a password."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

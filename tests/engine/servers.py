@@ -1,7 +1,5 @@
 """Servers for a lab's host: `servers.py NAME` prints "up", and serves until its input ends."""
 
-from __future__ import annotations
-
 import json
 import socketserver
 import subprocess

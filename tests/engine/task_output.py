@@ -1,7 +1,5 @@
 """Reads the output of a task's container."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.runtime.base import LogRecord
 from swarmlet.runtime.docker.controller import DockerController

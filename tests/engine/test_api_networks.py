@@ -1,7 +1,5 @@
 """Networks through Docker's API, in front of a real engine."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

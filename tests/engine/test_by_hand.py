@@ -1,7 +1,5 @@
 """What people do to a task's container with the engine's own commands."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """The flags of `service create`, from the command line into a container of a real engine."""
 
-from __future__ import annotations
-
 import shlex
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every flag of `swarmlet daemon` takes effect on a manager with an engine."""
 
-from __future__ import annotations
-
 import grp
 import json
 import os

@@ -1,7 +1,5 @@
 """Exec and attach in containers, their resource usage, and pruning."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The real `docker` program and a real engine, with the API of a node between them."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """A push to a real registry, whose notification calls a service's hook."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

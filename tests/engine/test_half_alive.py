@@ -1,7 +1,5 @@
 """A real engine whose disk is full or read-only, or that accepts connections and does not answer."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Restarts, prunes, plugins and settings of a real engine, on one host that all tests share."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """In a lab whose nodes share an engine, a node's fault affects only its own containers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The memory usage and OOM scores of tasks, on the real kernel."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`swarm import FILE` reads what a real Docker swarm prints of itself."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

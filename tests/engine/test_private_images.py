@@ -1,7 +1,5 @@
 """A stack from a registry with passwords: without the flag, with logins that expire, and followed."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """Images from a registry that wants a password, from the command line to the running container."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -5,8 +5,6 @@ the inputs are that showed a defect. `--repeat FILE` gives one input again, in t
 process, with its traceback. Exits with 1 when something was found.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -7,8 +7,6 @@ there is and of a size that a cluster can carry, and every controller able to pl
 The input: pieces, each an AgentMessage; one that begins with `L` is a LogBatch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -6,8 +6,6 @@ that crashes, hangs or runs out of memory leaves the input it died of and is fol
 by another.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import logging

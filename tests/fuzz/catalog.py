@@ -1,7 +1,5 @@
 """Every target by the name it has on the command line."""
 
-from __future__ import annotations
-
 from tests.fuzz.agents import AgentMessages
 from tests.fuzz.control_requests import ControlRequests
 from tests.fuzz.joins import JoinRequests

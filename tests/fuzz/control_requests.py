@@ -8,8 +8,6 @@ The input: pieces, each a byte that names the method (its highest bit: with the 
 that the object has now) and the encoded request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

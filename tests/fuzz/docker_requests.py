@@ -9,8 +9,6 @@ The server is asked with and without an engine behind it. It must answer every r
 failure of its own, and refuse in the form that clients read.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

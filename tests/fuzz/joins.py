@@ -9,8 +9,6 @@ The input: pieces that arrive one after the other on one connection. In them `WO
 of a well-formed request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random
@@ -217,7 +215,7 @@ def _with_another_csr(body: bytes, rng: random.Random) -> bytes:
     try:
         requested = pb.IssueCertificateRequest.FromString(body)
         der = base64.b64decode(b"".join(requested.csr_pem.split(b"\n")[1:-2]))
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         return mutate_bytes(body, rng)
     requested.csr_pem = _pem(mutate_bytes(der, rng))
     return requested.SerializeToString()

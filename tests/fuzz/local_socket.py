@@ -6,8 +6,6 @@ was begun must end with its connection, and the next caller must be served.
 The input: pieces, each what the connection gives at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 Everything takes its chance from the generator given, so a seed repeats a run.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The other files of a node, damaged: its identity, node.json, the keys, and backups that a user gives."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import shutil
@@ -188,7 +186,7 @@ class BackupFile:
             state = sealed.open(PASSPHRASE)
             require(len(state) == sealed.header.payload_bytes, "another length than the header says")
             restored_store(sealed.header, state, now=NOW, rng=random.Random(1))
-        except (InvalidArgument, VersionTooOld):
+        except InvalidArgument, VersionTooOld:
             return
 
     def close(self) -> None:

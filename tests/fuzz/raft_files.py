@@ -6,8 +6,6 @@ was there after one of the syncs. Content that somebody made up with valid check
 may only be refused.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import tempfile
@@ -56,7 +54,7 @@ class JournalFile(_InDirectory):
         self._path.write_bytes(data)
         try:
             journal = Journal(self._path, _KEYS)
-        except (JournalCorrupt, SealBroken):
+        except JournalCorrupt, SealBroken:
             return
         try:
             state = _state_of(journal)
@@ -156,7 +154,7 @@ class SnapshotOnDisk(_InDirectory):
         self._path.write_bytes(data)
         try:
             self._file.load()
-        except (SnapshotCorrupt, SealBroken):
+        except SnapshotCorrupt, SealBroken:
             return
         require(data in self._seeds, "a damaged snapshot was taken for whole")
 

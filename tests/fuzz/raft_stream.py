@@ -8,8 +8,6 @@ The input: pieces, of which the first byte of the first says how the story begin
 the others who speaks or that time passes; a RaftMessage follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

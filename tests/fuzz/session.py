@@ -5,8 +5,6 @@ input has seconds of processor time and a share of memory; a defect is kept once
 place in the code, with the input that showed it.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import hashlib
 import random

@@ -4,8 +4,6 @@ A target is made once per process and judges one input after another. What it ke
 between inputs must not grow, and must not let one input change how the next is judged.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Protocol
 

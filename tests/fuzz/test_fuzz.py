@@ -1,7 +1,5 @@
 """Runs each fuzz target on a few inputs from a fixed seed. `python -m tests.fuzz` searches further."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

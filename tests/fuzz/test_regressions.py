@@ -1,7 +1,5 @@
 """Regression tests for the inputs with which fuzzing has found bugs."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

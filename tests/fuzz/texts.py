@@ -3,8 +3,6 @@
 The first byte of an input says which reader it is for.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable, Sequence
@@ -73,7 +71,7 @@ class DockerJson(_Text):
         kind = KINDS[data[0] % len(KINDS)] if data else pb.ServiceSpec
         try:
             document = json.loads(data[1:])
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return
         try:
             message = docker_json.from_docker(kind, document)
@@ -123,7 +121,7 @@ class Templates(_Text):
                 printed = expand(text, self._context, "env")
             else:
                 printed = Template(text).render(self._value)
-        except (InvalidArgument, CliError):
+        except InvalidArgument, CliError:
             return
         require(len(printed) < OUTPUT_MAX, "a small template prints without bound")
 

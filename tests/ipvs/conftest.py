@@ -5,8 +5,6 @@ for all that were chosen; it writes what became of each, and that is what is rep
 the story runs by default, and the rest with `-m ipvs`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """An encrypted overlay between two hosts, and its keys."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator, Mapping

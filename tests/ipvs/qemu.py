@@ -5,8 +5,6 @@ emulated, since machines for CI seldom have KVM, so everything takes ten to twen
 machine has no network interface.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shlex

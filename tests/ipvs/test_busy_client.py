@@ -1,7 +1,5 @@
 """A client that reuses its source ports is balanced like any other, at a service address and a port."""
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

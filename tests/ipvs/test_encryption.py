@@ -1,7 +1,5 @@
 """Encrypted overlays: what is on the wire between the nodes, and what never is. Needs ESP in the kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The frame filter in Debian's stock kernel, which also has encrypted overlays."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.ipvs.encrypted_overlay import generation

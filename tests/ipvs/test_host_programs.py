@@ -1,7 +1,5 @@
 """Published ports on a host whose programs have them already, with IPVS."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.network.ingress.backend import PortBackend

@@ -1,7 +1,5 @@
 """Published ports by IPVS: what every back end must do, and what is IPVS's own."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable

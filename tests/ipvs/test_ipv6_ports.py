@@ -1,7 +1,5 @@
 """Published ports for clients that come over IPv6, on a node whose IPv4 clients IPVS balances."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.network.ingress.backend import PortBackend

@@ -1,7 +1,5 @@
 """The IPVS balancer: what every balancer must do, and what is IPVS's own."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 The rest of what overlays must do is tested in this machine's own kernel.
 """
 
-from __future__ import annotations
-
 from tests.network.overlay.fixtures import bare, pair
 from tests.network.overlay.overlay_contract import (
     pytestmark,

@@ -1,7 +1,5 @@
 """A rolling update under load through the IPVS mesh: two hosts with a daemon and an engine each."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator

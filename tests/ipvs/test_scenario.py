@@ -3,8 +3,6 @@
 The other files of this directory go into the details, on demand.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

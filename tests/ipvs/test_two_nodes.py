@@ -3,8 +3,6 @@
 The ingress network is the same overlay here, so that one of them is enough.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Sequence

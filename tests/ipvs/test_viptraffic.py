@@ -1,7 +1,5 @@
 """Calls of virtual IPs are counted by the kernel of each container, and told by service and network."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

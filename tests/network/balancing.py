@@ -1,7 +1,5 @@
 """Contract tests for every balancer backend, with real packets between namespaces."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """A node's real data plane in namespaces. It plays the engine, and plugs namespaces in as containers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -5,8 +5,6 @@ Only the traffic between hosts suffers: this machine still reaches every host, s
 `slow_syncs` also works in a lab without hosts. Needs root, nftables and strace. Blocking, but brief.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

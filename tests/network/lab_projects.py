@@ -24,7 +24,7 @@ class Uploader:
             connection.request("GET", path)
             response = connection.getresponse()
             return response.read().decode().strip() if response.status == 200 else response.status
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
         finally:
             connection.close()

@@ -7,8 +7,6 @@
 The engine's firewall is there too: what it does not know is not forwarded. Needs root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Iterator, Sequence

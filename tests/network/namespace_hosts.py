@@ -3,8 +3,6 @@
 Needs root. Nothing leaves the namespaces, and `Segment` removes them, whatever happens.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -1,7 +1,5 @@
 """Hosts with overlays between them, and namespaces as containers on those. Needs root."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

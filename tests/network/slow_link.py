@@ -8,8 +8,6 @@ fills a router's. `faults.slow_links` leads the traffic here.
 It prints a line when the device exists, and ends with its standard input. The device goes with it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import heapq

@@ -1,7 +1,5 @@
 """The commands of the pages on networks, on three hosts, and what the pages say that they print."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """Asserts that the daemon would notice a change in the kernel."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 

@@ -10,8 +10,6 @@ off) and time, and how many polls of `status` raised a false alarm. The exit sta
 misses an expectation, and 2 if nothing can run.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import signal

@@ -1,7 +1,5 @@
 """The cases: ordinary programs, databases, and the releases of an internal service that are hard to judge."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.network import databases

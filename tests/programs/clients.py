@@ -1,7 +1,5 @@
 """Clients that call a published port at a constant rate, and record when requests fail."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

@@ -3,8 +3,6 @@
 They are written as `docker save` does, which carries their settings and spares the engines a compression.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """A lab of two hosts with the daemons and commands of one release, and the poller of its `status`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What a case consists of: a Compose project, a client, and steps with their expectations."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Mapping, Sequence

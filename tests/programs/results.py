@@ -1,7 +1,5 @@
 """The figures of a step, how they miss its expectations, and the table of a run. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

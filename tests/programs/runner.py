@@ -1,7 +1,5 @@
 """Runs cases side by side in one lab: first the steps of each, and then one drain for all."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The cases as tests. The quick ones share one lab, and those marked `slow` another."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api.errors import SwarmletError

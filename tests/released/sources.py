@@ -1,7 +1,5 @@
 """The sources of released versions, from the history of this checkout."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

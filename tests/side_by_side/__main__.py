@@ -6,8 +6,6 @@ ones ignore its newer flags. Exit status 1 if there is a difference that `reason
 of the client that was not tried.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -3,8 +3,6 @@
 What cannot be the same is masked: ids, times, tokens, certificates, addresses and the names of hosts.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

@@ -3,8 +3,6 @@
 docs/reference/compared.md has those that somebody who comes from Docker will meet.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -12,8 +12,6 @@ input, and `unordered:` says that the lines of the answer may come in any order.
     rotated           until the rotation of the root certificate has ended
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 FILES: Final = {

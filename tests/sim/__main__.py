@@ -22,8 +22,6 @@ a file, which `--replay` plays; not with `--no-shrink`. For the operator, its st
 printed too.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

@@ -4,8 +4,6 @@ Exit status 1 when something did not hold; the seed repeats the plan of faults, 
 not to the instant what real processes make of it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -5,8 +5,6 @@ registers, so that they meet. What an answer means for the outcome is decided he
 only a refusal that says so means that nothing was done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

@@ -10,8 +10,6 @@ What this does not do: tear a single write, or reorder writes between two flushe
 simulation's disks do that. Needs root and loop devices. Blocking.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

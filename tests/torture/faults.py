@@ -4,8 +4,6 @@ A round is a few faults that overlap, mostly on a minority of the managers, some
 more. At its end everything is undone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

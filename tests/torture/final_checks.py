@@ -1,7 +1,5 @@
 """Everything is healed: what must be so now, and what must have been so all the time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -8,8 +8,6 @@ everything a register's clients were told; a write of unknown outcome may have h
 at any time after it was asked, or never.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -6,8 +6,6 @@ other. Needs what `lab cut` needs. One nftables table per lab, two chains per cu
 Blocking.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

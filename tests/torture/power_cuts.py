@@ -4,8 +4,6 @@ A node that lost its power starts again at once, from what its disk kept; the ne
 may come before it is up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import traceback

@@ -3,8 +3,6 @@
 Everything that is started, mounted or cut is undone when the rig ends, however it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """The history checker accepts exactly the linearizable histories of a register."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Cutting a link separates only that pair of nodes, until it is healed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

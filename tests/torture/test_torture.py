@@ -1,7 +1,5 @@
 """`python -m tests.torture` detects real daemons that lose acknowledged writes."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The disks of the torture do lose what was not synced, and keep what was."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

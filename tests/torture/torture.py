@@ -1,7 +1,5 @@
 """Real daemons under faults for a while, then the reckoning. The rounds follow from the seed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import traceback

@@ -5,8 +5,6 @@ python -m tests.twin --seeds 1-9 --source 216062fb   another version: a commit, 
 python -m tests.twin --replay FILE...                the steps that a finding has printed
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -4,8 +4,6 @@ What the team shares reaches each copy by `git pull`, or without git by hand. An
 checkout and copied to the server, so other checkouts lack it, or have an older version.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Makes the steps of a seed: a small project, and what its owner does with it. Pure."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 from random import Random

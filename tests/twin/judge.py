@@ -6,8 +6,6 @@ it. The difference then passes for as long as it stays the same, but each `up` m
 checkout has and a service does not see. No row can excuse a file that was lost.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ Swarmlet goes first. If it refuses, and has changed nothing, Compose does not ge
 the two stay comparable.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterable

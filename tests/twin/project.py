@@ -5,8 +5,6 @@ it, "task-N" if a container wrote it, and "image-N" if it is the image's. A step
 missing does nothing, so that the shrinker may leave out any step.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Makes failing steps few, by delta debugging."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The two sides: a server with Docker Compose, and a swarm of three hosts. All are hosts of one lab."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

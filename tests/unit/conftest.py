@@ -1,7 +1,5 @@
 """Hypothesis settings for all unit tests."""
 
-from __future__ import annotations
-
 from hypothesis import HealthCheck, settings
 
 # How long an example takes says how loaded the machine is, and nothing of what is tested.

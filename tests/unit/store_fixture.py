@@ -1,7 +1,5 @@
 """The base of fixtures that put one controller or service on a store, and change that store from outside."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

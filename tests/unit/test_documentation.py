@@ -1,7 +1,5 @@
 """The documentation's commands parse, its paths exist, and its site builds."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

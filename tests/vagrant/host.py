@@ -1,7 +1,5 @@
 """A computer with Vagrant and libvirt, in namespaces of its own. Its guests are emulated. Needs root."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

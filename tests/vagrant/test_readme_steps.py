@@ -6,8 +6,6 @@ On demand: `.ci/run --on-demand vagrant`, as root. The commands are read from th
 registry, so its images are a small web server under names that no registry has.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import subprocess

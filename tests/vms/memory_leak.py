@@ -6,8 +6,6 @@
 The service has no limit, and grows until the kernel has killed it three times. It needs a static busybox.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -4,8 +4,6 @@ The machines are emulated, so all tests share one lab and run in this order. Eve
 namespace that has only its loopback interface: the image comes from a server in there, and has its packages.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -3,8 +3,6 @@
 The installer, systemd, the engines, ssh, and QEMU's switch and user network are real. The tests run in order.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The user of a lab of virtual machines, in a network namespace that has only its loopback interface."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

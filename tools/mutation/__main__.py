@@ -5,8 +5,6 @@ if less than 90 % of the mutants that are not equivalent are caught, or less tha
 module. Run it in the root of the checkout, after `pip install -c requirements.lock -e '.[dev,mutation]'`.
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import os

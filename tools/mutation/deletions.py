@@ -1,7 +1,5 @@
 """Deletes a statement of a function, for which Cosmic Ray has no operator."""
 
-from __future__ import annotations
-
 import ast
 
 

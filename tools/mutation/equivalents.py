@@ -1,7 +1,5 @@
 """Reads equivalent.txt, the list of mutants that no test can catch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The parent imports everything that the tests need, except the module and whateve
 loads its mutant from memory, so no file changes. No limit counts time in which a child waits for a processor.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import importlib.util

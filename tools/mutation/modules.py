@@ -1,7 +1,5 @@
 """The modules of which all mutants are tried, and the unit tests that state their contracts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 _REPORT_TESTS = "tests/unit/agent/ports/test_watcher.py"

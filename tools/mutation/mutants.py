@@ -1,7 +1,5 @@
 """Finds the mutants of a file, by Cosmic Ray's operators and by deletion, and draws seeded samples."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Names lines by their text, so that a sample and its results outlast changes elsewhere in a file."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The parts of the core from which a sample is drawn, and the tests that meet their mutants."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A pytest plugin that records which lines each test runs, or runs only the tests that a file lists."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Runs the tests that reach a mutant, on a copy of the checkout that has it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ when there is anything new, so a task that opens no connections costs one read f
 forgotten once neither conntrack nor an open connection shows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from swarmlet.agent.ports.sockets import TaskSockets

@@ -5,8 +5,6 @@ is passive: servers log connections without a request, and MySQL blocks an addre
 Some servers do not survive even one, so the check notes if the port closes right after the probe.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds the ports on which a task listens, from which the leader learns what to expect."""
 
-from __future__ import annotations
-
 from swarmlet.agent.ports.sockets import TaskSockets
 from swarmlet.api import pb
 from swarmlet.rules.services.readiness import EPHEMERAL_PORT_MIN, PORTS_MAX, published_ports, routed_ports

@@ -5,8 +5,6 @@ is only the fallback: each read walks a hash table that all namespaces share, wh
 a lookup takes microseconds. It also cannot tell whether a listener on "::" takes IPv4.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """One timer for the polls of all idle tasks: waking a coroutine for each costs more than its poll."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """All I/O of the port checks: reads a task's sockets from the kernel, so its image needs nothing for that."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -283,7 +281,7 @@ class UnprivilegedSockets(TaskSockets):
         self._tables = tables_of(self._container.container_id, self._container.pid)
         try:
             self._table = ProcfsTable(self._tables, files)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             raise NotFound(f"process {self._container.pid} has ended") from None
 
     async def connect(self, port: int) -> Probe | None:

@@ -3,8 +3,6 @@
 A restarted daemon continues from the task's last status, so it repeats neither probes nor reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

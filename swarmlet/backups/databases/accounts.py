@@ -8,8 +8,6 @@ hashes may well be of the same password.
 `is_copy` says that the dump is not the service's own, as when staging is filled with production's data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

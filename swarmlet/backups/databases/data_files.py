@@ -1,7 +1,5 @@
 """Recognizes a database's files in a backup, so that no other database is given them. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -6,8 +6,6 @@ the database's own client loads. `postgres_scripts` and `mysql_scripts` have the
 Scripts report in lines of their output: "warning TEXT", "restart", and the lines that `accounts` reads.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from swarmlet.api import pb

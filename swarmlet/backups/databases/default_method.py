@@ -5,8 +5,6 @@ and read-only volumes are still saved as files, and so is the database while its
 or if its dump fails.
 """
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 

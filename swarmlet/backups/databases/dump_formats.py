@@ -4,8 +4,6 @@ A database's client loads an empty file, or half of a dump, without an error. So
 beginning before it starts a server, and its end before it closes the client's input.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from typing import NamedTuple

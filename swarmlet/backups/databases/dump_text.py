@@ -1,7 +1,5 @@
 """Streaming parsers for a database's dump and its client's errors. A restore is checked against both."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

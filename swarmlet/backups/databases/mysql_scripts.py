@@ -4,8 +4,6 @@ They need the variables `client` and `dump_command`. With a random root password
 can log in. It has its one database, and neither saves nor loads accounts.
 """
 
-from __future__ import annotations
-
 START = r"""
 IFS='
 '

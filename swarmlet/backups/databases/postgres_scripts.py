@@ -4,8 +4,6 @@ pg_dumpall leaves out the configuration files in the data directory. So a dump b
 comments of the form "-- FILE: ENTRY".
 """
 
-from __future__ import annotations
-
 START = r"""
 unset PGHOST PGHOSTADDR PGSERVICE PGDATABASE
 PGUSER=$(setting POSTGRES_USER); PGPASSWORD=$(setting POSTGRES_PASSWORD PGPASSWORD)

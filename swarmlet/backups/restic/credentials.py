@@ -4,8 +4,6 @@ They are the first line of the container's input. So they are in no task's spec,
 of processes, and the passphrase of the swarm's state, which is in the same secret, stays on the managers.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass, field

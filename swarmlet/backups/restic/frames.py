@@ -4,8 +4,6 @@ With a plain pipe, restic would save whatever has arrived as a good snapshot. A 
 and that many bytes. The length 0 ends the data; any other line is an error message.
 """
 
-from __future__ import annotations
-
 FRAME_BYTES = 1 << 20
 END = b"0\n"
 

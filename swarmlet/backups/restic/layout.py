@@ -1,7 +1,5 @@
 """The paths and tags of snapshots in the repository. Their host is always the swarm's id."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any

@@ -7,8 +7,6 @@ must have the dump's rows.
 A restore, a restore into another volume and a rehearsal differ only in the service and volumes they give it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import aclosing, suppress
@@ -335,7 +333,7 @@ class DumpLoader:
             self._warnings.append(f"{subject} succeeded, but wrote to standard error{stderr}")
         return bytes(output)
 
-    async def _checked_chunks(self) -> AsyncGenerator[bytes, None]:
+    async def _checked_chunks(self) -> AsyncGenerator[bytes]:
         """Yields the dump. Raises FailedPrecondition instead of ending if it is truncated or has no data."""
         async with aclosing(self.dump.chunks()) as chunks:
             async for chunk in chunks:

@@ -1,7 +1,5 @@
 """Where a dump that is loaded comes from: the repository, or a client's file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Protocol
@@ -22,7 +20,7 @@ class DumpSource(Protocol):
     async def head(self) -> bytes:
         """Returns at least the first HEAD_BYTES, or all. `chunks` yields them again."""
 
-    def chunks(self) -> AsyncGenerator[bytes, None]:
+    def chunks(self) -> AsyncGenerator[bytes]:
         """Yields the dump's chunks, only once. Raises FailedPrecondition if a part is missing."""
 
 
@@ -42,7 +40,7 @@ class SavedDump:
         async with aclosing(self.chunks()) as chunks:
             return await read_head(chunks)
 
-    def chunks(self) -> AsyncGenerator[bytes, None]:
+    def chunks(self) -> AsyncGenerator[bytes]:
         arguments = ["dump", "--no-lock", self._snapshot.id, dump_path(self._snapshot.service)]
         return self._restic.stream(arguments, node_id=self._node_id)
 
@@ -63,7 +61,7 @@ class UploadedDump:
             self._head = await read_head(chunks)
         return self._head
 
-    async def chunks(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         if self._head:
             yield self._head
         while not self._is_complete:

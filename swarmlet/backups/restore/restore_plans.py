@@ -1,7 +1,5 @@
 """Decides what a restore fills and replaces, on which node, and which service loads a dump. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 A restore removes its own. If its leader or its node was lost, the leader does so once the node reports them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Runs the probes and scripts of a restore in a task, from the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, suppress

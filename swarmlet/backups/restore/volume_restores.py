@@ -5,8 +5,6 @@ client's call; the replacement is a move, which any leader finishes. A rehearsal
 replacement. `restore_plans` decides what is filled, and `scratch_volumes` removes what is left over.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -88,7 +86,7 @@ class Restores:
 
     async def restore(
         self, request: pb.RestoreVolumeRequest, *, own_id: str
-    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse]:
         """Restores a volume from its backup or from kept data. Yields the plan, and then the result.
 
         With kept data, only the result is yielded. Raises NotFound, InvalidArgument and FailedPrecondition.
@@ -110,7 +108,7 @@ class Restores:
 
     async def load(
         self, requests: AsyncIterator[pb.LoadVolumeRequest], *, own_id: str
-    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse]:
         """Fills a volume from another volume's backup or an uploaded dump. Yields like `restore`."""
         view = self.store.view
         first = await anext(requests, pb.LoadVolumeRequest())
@@ -175,7 +173,7 @@ class Restores:
 
     async def _execute_plan(
         self, plan: RestorePlan, upload: DumpSource | None = None
-    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse]:
         """Runs any restore. Yields the plan once it is checked, and the result once the data is in place.
 
         Until `_put_in_place`, only scratch volumes are written. So a backup that is damaged, a dump that does

@@ -1,7 +1,5 @@
 """Which volumes or which task a service's backup reads, and on which nodes. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 from collections import Counter
 from datetime import datetime

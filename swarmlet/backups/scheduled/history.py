@@ -3,8 +3,6 @@
 After `compose down` and `up`, or a rename, the service is new, but the backups of its data are still there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """What each backup job does with restic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence

@@ -3,8 +3,6 @@
 restic counts each kind on its own, and would keep the last backups of files for ever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from swarmlet.api import pb

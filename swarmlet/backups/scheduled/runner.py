@@ -3,8 +3,6 @@
 One at a time, oldest first: so the swarm's own runs never lock each other out of the repository.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -173,7 +171,7 @@ class BackupRunner:
             limit = format_duration(int(timeout.total_seconds() * 1e9))
             hint = ": allow more time with --backup-timeout" if job.service else ""
             return SwarmletError(f"it did not finish within {limit}{hint}")
-        except (NotLeader, UnknownOutcome):
+        except NotLeader, UnknownOutcome:
             raise
         except SwarmletError as error:
             return error

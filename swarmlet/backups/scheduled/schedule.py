@@ -1,7 +1,5 @@
 """The controller that queues backup jobs when they are due. Keys: those of `backups.jobs`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import deepcopy
 from datetime import UTC, datetime

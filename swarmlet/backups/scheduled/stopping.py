@@ -7,8 +7,6 @@ A stop would replace the tasks that an update watches, and so hide their failure
 rolling update, and an update that begins during the stop waits for the backup, with its `pre_start` steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """`swarmlet backup`: the backups of services and of the swarm's state; their flags of `swarm update`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime

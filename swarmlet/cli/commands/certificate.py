@@ -3,8 +3,6 @@
 Keys and passphrases come from files or a prompt, never from the command line.
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import UTC, datetime
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """`swarmlet context`: remember the managers of swarms under names, and choose the one that commands reach."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`swarmlet daemon`: turns flags into a DaemonConfig and starts the daemon."""
 
-from __future__ import annotations
-
 import os
 import sys
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`swarmlet dashboard`: a login link for this node's dashboard, and access tokens for other users."""
 
-from __future__ import annotations
-
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group

@@ -1,7 +1,5 @@
 """`swarmlet image`: pushes local images to the nodes' engines, and lists where they are."""
 
-from __future__ import annotations
-
 import time
 
 import click

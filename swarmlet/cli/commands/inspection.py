@@ -1,7 +1,5 @@
 """`inspect` for every kind of object: Docker's JSON, a template, or readable text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """`swarmlet system install` and `uninstall`: show or run the steps that `swarmlet.install` plans."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """`swarmlet manual`: man pages and shell completions, made from the commands' own definitions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """`swarmlet node`: list, inspect, label, drain, promote and remove the nodes of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

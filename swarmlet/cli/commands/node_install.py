@@ -1,7 +1,5 @@
 """`swarmlet node add` and `node upgrade`: install this version on hosts through ssh."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from ipaddress import ip_address
 from typing import Any

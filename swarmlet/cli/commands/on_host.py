@@ -1,7 +1,5 @@
 """Commands that work on a host's own files run on the host that `-H ssh://` names, and never here."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shlex

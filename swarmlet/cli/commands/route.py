@@ -1,7 +1,5 @@
 """`swarmlet route`: the routes of all services. They are changed with their services."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import click

@@ -5,8 +5,6 @@ from a file or standard input, never from the command line, which every user of 
 read.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`swarmlet status`: the problems that the dashboard lists. A manager finds them; this only prints them."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from datetime import UTC, datetime

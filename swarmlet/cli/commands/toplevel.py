@@ -1,7 +1,5 @@
 """`swarmlet version` and `swarmlet inspect`: commands outside of any group, as in Docker."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

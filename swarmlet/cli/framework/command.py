@@ -7,8 +7,6 @@ that import a command only when it is run. Every command of the CLI is made of
 the classes here. Nothing here talks to a daemon.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

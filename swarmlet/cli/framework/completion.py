@@ -3,8 +3,6 @@
 A command takes it as `completes=`, an option as `shell_complete=for_flag(...)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import click

@@ -1,7 +1,5 @@
 """Alternatives for the flags of Docker Compose that `swarmlet compose` does not support."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 _LOCAL = 'use "docker compose {}", which needs no swarm for this'

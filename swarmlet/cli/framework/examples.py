@@ -1,7 +1,5 @@
 """One example for the help of each command: what follows its path on the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 Called only after a failure, so it may import modules and ask the daemon as needed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches

@@ -5,8 +5,6 @@ form, which all engines load: an OCI layout with Docker's `manifest.json`, and n
 layer has the same digest on every node, whichever engine built or copied it.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import posixpath

@@ -4,8 +4,6 @@ All images are built before the first is pushed, and all are pushed before any s
 for another platform than the user's engine has gets a tag of its own, as the user runs the one with its name.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The image is read with the user's `docker`, so their context and DOCKER_HOST app
 way to the swarm. It is saved to a temporary file first: its name and its layers are known only at the end.
 """
 
-from __future__ import annotations
-
 import queue
 import subprocess
 import tempfile

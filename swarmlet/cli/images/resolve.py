@@ -5,8 +5,6 @@ repeated with the service's stored login, by a manager, and then with the user's
 the swarm with --with-registry-auth.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

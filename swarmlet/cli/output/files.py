@@ -1,7 +1,5 @@
 """Where a command writes an archive or a backup: standard output, a device, or a file that appears whole."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -5,8 +5,6 @@ rows of a list, and objects with Docker's field names. Imported only when a temp
 default tables do not need it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

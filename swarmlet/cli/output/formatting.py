@@ -4,8 +4,6 @@ Called by every `ls` and `ps`, and by `inspect` for `--format`. It decides how r
 look, never what is in them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

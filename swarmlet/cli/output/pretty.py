@@ -1,7 +1,5 @@
 """`inspect --pretty`: services, nodes, secrets and configs as Docker lays them out for people."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Named lines of progress: redrawn in place on a terminal, printed once if the output is not one."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The text of `swarmlet status`: complete, or shortened to one screen."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Iterator, Sequence

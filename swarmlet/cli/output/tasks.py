@@ -1,7 +1,5 @@
 """Tasks as `service ps` and `node ps` show them, and the names behind the ids in them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from math import ceil

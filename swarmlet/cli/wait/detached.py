@@ -1,7 +1,5 @@
 """`service wait` and `stack wait`: the wait that a command with `--detach` has left out."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping, Sequence

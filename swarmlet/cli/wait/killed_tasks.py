@@ -1,7 +1,5 @@
 """Warns of the tasks that were killed, while a command waited, because they had not exited in time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

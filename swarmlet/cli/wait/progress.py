@@ -1,7 +1,5 @@
 """Shows the progress of services while a command waits for them, as it does unless `--detach` is given."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from swarmlet.api import pb

@@ -4,8 +4,6 @@ This is the last step of every command that waits for a service. When the leader
 their own ports like a client. Nodes whose version cannot do that are not waited for.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable, Sequence

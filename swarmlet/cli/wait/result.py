@@ -1,7 +1,5 @@
 """The result of a command that changes or awaits services: its last line, and its `--format json`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, redirect_stdout, suppress

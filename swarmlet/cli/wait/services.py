@@ -3,8 +3,6 @@
 One Watch stream brings the events of all services; `convergence` says what they mean.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

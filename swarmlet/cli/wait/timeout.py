@@ -1,7 +1,5 @@
 """The timeout of commands that wait for the cluster (`--wait-timeout`), and the message after Ctrl-C."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

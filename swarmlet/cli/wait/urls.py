@@ -1,7 +1,5 @@
 """Prints the URLs of a deployment's routes, and warns of those that are not ready."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from datetime import UTC, datetime
 

@@ -3,8 +3,6 @@
 Attempts for several hosts can run at the same time. They send nothing but that one request.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

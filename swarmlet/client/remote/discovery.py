@@ -3,8 +3,6 @@
 Only addresses are learned. Whether a host's key is trusted is left to ssh, as for every other host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

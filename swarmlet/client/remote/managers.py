@@ -4,8 +4,6 @@ A host without power cannot be told from a slow one. So no attempt is abandoned 
 in parallel (as in RFC 8305), and the first manager that responds gets the command's requests.
 """
 
-from __future__ import annotations
-
 import enum
 import queue
 import threading
@@ -55,7 +53,7 @@ class Managers:
         try:
             self._learned = contexts.learned(context) if context else contexts.Learned()
             self._hosts = self._known_hosts()
-        except (ValueError, CliError):
+        except ValueError, CliError:
             # A damaged file is replaced, and must not keep the user from the hosts that they gave.
             self._learned = contexts.Learned()
             self._hosts = self._known_hosts()

@@ -4,8 +4,6 @@ It imports nothing of Swarmlet and nothing slow: it starts for every command, an
 whose version does not have it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Opens and closes the shared connection to a host, runs commands there, and explains ssh's errors."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile
@@ -81,7 +79,7 @@ class Login:
         """Whether the server has answered, and the login has not ended yet."""
         try:
             return b"Remote protocol version" in os.pread(self._log.fileno(), _LOG_BYTES_MAX, 0)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def cancel(self) -> None:

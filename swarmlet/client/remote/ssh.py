@@ -3,8 +3,6 @@
 `cli.delegation` uses it too, so it imports nothing slow.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from _socket import AF_UNIX, socket, socketpair

@@ -3,8 +3,6 @@
 The port stays the same, so an open page reconnects by itself, and logs in with its handoff token.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """What a deployment does with the files of one mount, and the notices that report it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections import Counter

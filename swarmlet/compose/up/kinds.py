@@ -1,7 +1,5 @@
 """What a mounted path of a project becomes in the swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from typing import Any

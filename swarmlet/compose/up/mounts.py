@@ -3,8 +3,6 @@
 `ownership.sources` decides which is which, and `packing` makes the configs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

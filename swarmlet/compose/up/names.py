@@ -1,7 +1,5 @@
 """Names in the swarm for objects whose names only Compose accepts."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

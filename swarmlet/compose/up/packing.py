@@ -1,7 +1,5 @@
 """Packs a project's mounted files and folders into configs. `sync.contents` decides which files are sent."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import stat

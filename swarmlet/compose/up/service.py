@@ -1,7 +1,5 @@
 """Rewrites one service of a Compose project as the service of a stack that behaves the same."""
 
-from __future__ import annotations
-
 import posixpath
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Turns a Compose project into a stack that behaves the same on several hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from pathlib import Path

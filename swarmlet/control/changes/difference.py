@@ -4,8 +4,6 @@ Driven by the descriptors, so a new field needs nothing here. Two messages that 
 difference. Bytes and internal fields may be secret: only the fact that they differ is reported.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Compares the revisions of a service, for control, the commands and the dashboard. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from copy import deepcopy

@@ -4,8 +4,6 @@ Called by Control on the leader. `findings` interprets the reports; the leader's
 which control knows only the interface, gets them from the nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -38,13 +36,13 @@ class ReportSource(Protocol):
 
     def network_reports(
         self, network_ids: tuple[str, ...], service_id: str
-    ) -> AsyncGenerator[pb.NodeNetworkReport, None]:
+    ) -> AsyncGenerator[pb.NodeNetworkReport]:
         """Yields one report for every node as they arrive, or the reason why the node does not report."""
 
 
 async def diagnose(
     store: Store, source: ReportSource, request: pb.DiagnoseNetworksRequest
-) -> AsyncGenerator[pb.DiagnoseNetworksResponse, None]:
+) -> AsyncGenerator[pb.DiagnoseNetworksResponse]:
     """Yields every node's report, then the diagnosis. Raises NotFound or InvalidArgument."""
     if request.published_ports:
         # Without networks, nodes only test published ports.

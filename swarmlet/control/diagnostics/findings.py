@@ -5,8 +5,6 @@ made meanwhile are not reported as faults. `reachability` evaluates the probes o
 together, and `diagnostics.port_findings` those of published ports.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The desired state of the cluster's networks, which a diagnosis compares with the nodes' reports. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field

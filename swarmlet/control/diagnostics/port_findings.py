@@ -1,7 +1,5 @@
 """Finds published ports that do not answer, on which nodes, and why. Pure."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import defaultdict

@@ -4,8 +4,6 @@ A path on which nothing passes has another cause than a single container that do
 reports of both nodes tell the two apart.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Bootstraps the state of a swarm: a new one, or one that is recovered from a single manager."""
 
-from __future__ import annotations
-
 import ipaddress
 import random
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ On the leader only, because all write their decision to the store. Serving the r
 joining nodes, gRPC for others) and forwarding them to the leader is the daemon's work.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass

@@ -5,8 +5,6 @@ claimed for the node that is gone, so their tasks wait until a restore moves the
 either until the command has finished: `Recovery.holds_tasks`.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator, MutableSequence, Sequence

@@ -4,8 +4,6 @@ The store has an image's name and digests, and each node's description says whic
 passes through the leader, because agents only open connections to managers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
@@ -108,7 +106,7 @@ class ImageTransfers:
 
     async def push(
         self, requests: AsyncIterator[pb.PushImageRequest]
-    ) -> AsyncGenerator[pb.PushImageResponse, None]:
+    ) -> AsyncGenerator[pb.PushImageResponse]:
         """Stores a client's image on `COPIES` nodes, or on all nodes of its platform, and yields progress.
 
         Raises Unavailable if a node lost its session: the client then repeats the push.
@@ -220,7 +218,7 @@ class ImageTransfers:
     async def _distribute(
         self,
         call: pb.ImageCall,
-        archive: AsyncGenerator[bytes, None],
+        archive: AsyncGenerator[bytes],
         targets: Sequence[str],
         errors: dict[str, SwarmletError],
         source: str = "",
@@ -277,7 +275,7 @@ class ImageTransfers:
         await self._store.update(record)
         raise FailedPrecondition(reason)
 
-    async def _exported(self, source: str, name: str) -> AsyncGenerator[bytes, None]:
+    async def _exported(self, source: str, name: str) -> AsyncGenerator[bytes]:
         """Yields the image's archive in chunks, as the `source` node exports it."""
         async with aclosing(self._call(source, pb.ImageCall(name=name, export=True))) as answers:
             async for answer in answers:
@@ -286,7 +284,7 @@ class ImageTransfers:
 
     async def _call(
         self, node_id: str, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput] | None = None
-    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+    ) -> AsyncGenerator[pb.ImageAnswer]:
         """Yields a node's responses to an image call. Raises FailedPrecondition, which names the node."""
         is_done = False
         try:
@@ -369,7 +367,7 @@ def _next_targets(
     return untried[: max(0, missing)]
 
 
-async def _uploaded_chunks(requests: AsyncIterator[pb.PushImageRequest]) -> AsyncGenerator[bytes, None]:
+async def _uploaded_chunks(requests: AsyncIterator[pb.PushImageRequest]) -> AsyncGenerator[bytes]:
     async for request in requests:
         for start in range(0, len(request.data), CHUNK_BYTES_MAX):
             yield request.data[start : start + CHUNK_BYTES_MAX]

@@ -5,8 +5,6 @@ The leader removes from the store every such task whose call it does not serve: 
 gone, and those of earlier leaders.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re
@@ -82,7 +80,7 @@ class Runs:
 
     async def run(
         self, requests: AsyncIterator[pb.RunTaskRequest], *, own_id: str
-    ) -> AsyncGenerator[pb.ExecOutput, None]:
+    ) -> AsyncGenerator[pb.ExecOutput]:
         """Runs the command in the first request, with the other requests as its input.
 
         Raises InvalidArgument, NotFound, and FailedPrecondition if the task cannot start or is lost.
@@ -130,7 +128,7 @@ class Runs:
         inputs: AsyncIterator[pb.ExecInput],
         spec: pb.ExecSpec,
         before_start: Callable[[pb.Task], None] = lambda _: None,
-    ) -> AsyncGenerator[pb.ExecOutput, None]:
+    ) -> AsyncGenerator[pb.ExecOutput]:
         """Runs a task of the kind ONE_OFF_RUN until it ends, or the generator is closed.
 
         `make_task` gets the state and the task's id; `spec` says which streams are connected. `before_start`
@@ -211,7 +209,7 @@ class Runs:
 
     async def _connect(
         self, task: pb.Task, spec: pb.ExecSpec, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.ExecOutput, None]:
+    ) -> AsyncGenerator[pb.ExecOutput]:
         """Starts the task on its node, forwards `inputs` to it, and yields its output."""
         streams = pb.ExecSpec(tty=spec.tty, stdin=spec.stdin, size=spec.size)
         call = pb.AgentCall(exec=pb.ExecCall(task_id=task.id, spec=streams, start=True))

@@ -1,7 +1,5 @@
 """Operations on a volume's data, which need its node: export, import, removal and checks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 
@@ -28,7 +26,7 @@ async def call_node(
     node_id: str,
     call: pb.VolumeCall,
     inputs: AsyncIterator[pb.ExecInput] | None = None,
-) -> AsyncGenerator[pb.VolumeAnswer, None]:
+) -> AsyncGenerator[pb.VolumeAnswer]:
     """Yields a node's responses to a volume call. Raises FailedPrecondition, which names the node."""
     try:
         responses = agents.call(node_id, pb.AgentCall(volume=call), inputs, seconds=RESPONSE_TIMEOUT_SECONDS)
@@ -62,7 +60,7 @@ async def has_data(view: Tables, agents: AgentCaller, node_id: str, name: str) -
 @asynccontextmanager
 async def _noticing_absence(
     view: Tables, agents: AgentCaller, node_id: str, name: str
-) -> AsyncGenerator[None, None]:
+) -> AsyncGenerator[None]:
     """Converts a node's refusal, which has no status code, to NotFound if the node lacks the volume."""
     try:
         yield
@@ -109,7 +107,7 @@ def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_clai
 
 async def export_volume(
     view: Tables, agents: AgentCaller, request: pb.ExportVolumeRequest, *, own_id: str
-) -> AsyncGenerator[pb.VolumeAnswer, None]:
+) -> AsyncGenerator[pb.VolumeAnswer]:
     node_id = node_with(view, key_of(request.name).name, request.node, own_id=own_id, uses_claim=True)
     responses = call_node(view, agents, node_id, pb.VolumeCall(name=request.name, export=True))
     async with aclosing(responses):
@@ -124,7 +122,7 @@ async def export_volume(
 
 async def import_volume(
     view: Tables, agents: AgentCaller, requests: AsyncIterator[pb.ImportVolumeRequest], *, own_id: str
-) -> AsyncGenerator[pb.VolumeAnswer, None]:
+) -> AsyncGenerator[pb.VolumeAnswer]:
     """Fills a volume on a node with the data of the requests.
 
     The first answer says that the node is ready for the data of the other requests.
@@ -158,7 +156,7 @@ async def import_volume(
 
 async def check_mounts(
     view: Tables, agents: AgentCaller, request: pb.CheckMountsRequest
-) -> AsyncGenerator[pb.CheckedMounts, None]:
+) -> AsyncGenerator[pb.CheckedMounts]:
     """Yields what a deployment would find on each of the nodes. A node that does not answer is left out."""
     node_ids = [node_id for node_id in dict.fromkeys(request.node_ids) if view.nodes.get(node_id) is not None]
     call = pb.AgentCall(volume=pb.VolumeCall(check=request.check))
@@ -171,7 +169,7 @@ async def check_mounts(
 
 async def remove_volume(
     store: Store, agents: AgentCaller, request: pb.RemoveVolumeRequest, *, own_id: str
-) -> AsyncGenerator[pb.VolumeAnswer, None]:
+) -> AsyncGenerator[pb.VolumeAnswer]:
     """Removes one node's volume and its claim. For a removed node or a host path, removes only the claim."""
     view = store.view
     name = claim_key(request.name).name

@@ -4,8 +4,6 @@ A task needs all its volumes on one node. So a move takes along the other volume
 the volume, and then those of the services that mount one of these. They are its *companions*.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 

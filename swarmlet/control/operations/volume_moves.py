@@ -3,8 +3,6 @@
 A volume and its companions (`volume_companions`) begin in one transaction, and have one operation id.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import suppress
@@ -86,7 +84,7 @@ class _MovePlan:
 
 async def move_volume(
     store: Store, agents: AgentCaller, request: pb.MoveVolumeRequest, *, own_id: str
-) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
+) -> AsyncGenerator[pb.MoveVolumeResponse]:
     """Starts or cancels a volume's move. Yields one response: the move, or a proposal to confirm first.
 
     Raises NotFound, InvalidArgument, FailedPrecondition.

@@ -4,8 +4,6 @@ Tokens are part of the cluster object, as digests: what a manager stores cannot 
 Holders of a token use `PermittedControl`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The one cluster object: read without its secrets, updated, and its tokens and unlock key rotated."""
 
-from __future__ import annotations
-
 import random
 from datetime import datetime, timedelta
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Looks images up with the logins that services have stored, which no client may read."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Names for services that are created without one, in Docker's style."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The rules and error messages follow SwarmKit (manager/controlapi/network.go) and the Docker Engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import networks, pb

@@ -1,7 +1,5 @@
 """Nodes: listed, labelled, drained, promoted, demoted and removed from the cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from swarmlet.api import pb

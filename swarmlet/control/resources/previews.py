@@ -1,7 +1,5 @@
 """Dry runs: the checks of proposed specs that only a manager can make. Nothing is changed."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

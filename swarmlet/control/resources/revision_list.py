@@ -1,7 +1,5 @@
 """Lists the revisions of a service. `revisions` has their rules, which commands import too."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named

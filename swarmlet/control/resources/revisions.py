@@ -1,7 +1,5 @@
 """The revisions of a service: which changes create one, and which spec a rollback restores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy
 from typing import Final

@@ -5,8 +5,6 @@ revisions still mean the old data. Anyone who may read the cluster may read the 
 ever contains that of secrets.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable
 from copy import deepcopy

@@ -5,8 +5,6 @@ A new check of services belongs in `_check`. It applies only to what the request
 whose spec an earlier release has accepted can still be scaled and updated.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime

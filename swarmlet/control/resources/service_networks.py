@@ -1,7 +1,5 @@
 """Finds the networks that a service's spec names."""
 
-from __future__ import annotations
-
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.control.references import find_named

@@ -1,7 +1,5 @@
 """Warnings about settings of a service that will not do what users expect: update orders and host entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Services: created, updated, rolled back, removed and listed. The leader's controllers make their tasks."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from swarmlet.api import pb, taskstate

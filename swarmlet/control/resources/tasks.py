@@ -1,7 +1,5 @@
 """Tasks: listed and shown. Users neither create nor change them."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.tasktemplates import container_name

@@ -1,7 +1,5 @@
 """Warnings about what a service's spec may do to the data in its local volumes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb

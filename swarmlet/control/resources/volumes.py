@@ -1,7 +1,5 @@
 """Local volumes: listed for the whole swarm, claimed and released."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 They are part of their service, as digests: what a manager stores cannot be used to call one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

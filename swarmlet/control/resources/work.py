@@ -4,8 +4,6 @@ A subject, such as a stack, has one record, which belongs to the latest command.
 command has finished, so that an older command that resumes later learns which command superseded it.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Final
 

@@ -8,8 +8,6 @@ passed; the store ensures that it is done only once. After a write on another ma
 waits until the change is visible here, so that callers read their own writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools
@@ -108,7 +106,7 @@ class ForwardingControl(ControlInterface):
         await self.read_barrier()
         return await operation.of(self.control)(request)
 
-    async def _follow(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+    async def _follow(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
         """Serves a stream from this manager's state, after a read barrier."""
         await self.read_barrier()
         async with aclosing(operation.of(self.control)(request)) as responses:
@@ -130,7 +128,7 @@ class ForwardingControl(ControlInterface):
                 log.debug("a write is tried again", method=operation.rpc, reason=error.message)
             change_count = await self._pause(change_count, deadline, is_uncertain=is_uncertain)
 
-    async def _collect(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+    async def _collect(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
         """Yields the leader's responses. Raises Unavailable if the leader is lost after the first one."""
         deadline = self._deadline()
         change_count = 0
@@ -156,7 +154,7 @@ class ForwardingControl(ControlInterface):
                     error.args = (f"{error.message}\n{MAY_BE_DONE}",)
                 raise
 
-    def _stream_from_leader(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+    def _stream_from_leader(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
         if self.consensus.is_leader:
             return self._own(operation)(request)
         return stream(self._remote(self._other_leader(), operation), request)
@@ -175,7 +173,7 @@ class ForwardingControl(ControlInterface):
             await wait_for_stopping_tasks(self.control.store, request.network_id, seconds)
         return await self._write(ControlInterface.remove_network, request)
 
-    def service_logs(self, request: pb.ServiceLogsRequest) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    def service_logs(self, request: pb.ServiceLogsRequest) -> AsyncGenerator[pb.ServiceLogsResponse]:
         """Collects the logs on the leader. Without one, a caller who accepts that gets this node's part."""
         from swarmlet.control.streams.logs import read_logs
 
@@ -183,7 +181,7 @@ class ForwardingControl(ControlInterface):
             return read_logs(self.control.store.view, self.own_logs, request)
         return self._collect(ControlInterface.service_logs, request)
 
-    async def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput, None]:
+    async def exec(self, requests: AsyncIterator[pb.ExecRequest]) -> AsyncGenerator[pb.ExecOutput]:
         """Relays a command to the leader. Without a majority, the error names the engine's command."""
         from swarmlet.control.streams.executions import engine_advice
 
@@ -202,7 +200,7 @@ class ForwardingControl(ControlInterface):
 
     async def _stream_duplex(
         self, operation: Stream[AsyncIterator[Q], R], requests: AsyncIterator[Q]
-    ) -> AsyncGenerator[R, None]:
+    ) -> AsyncGenerator[R]:
         """Relays a bidirectional stream to the leader. Never retries: a command must not start twice."""
         leader = await self._await_leader()
         try:
@@ -365,6 +363,6 @@ class ForwardingControl(ControlInterface):
         try:
             async with asyncio.timeout(APPLIED_SECONDS):
                 await self.consensus.wait_applied(index)
-        except (TimeoutError, SwarmletError):
+        except TimeoutError, SwarmletError:
             # The write is done: an error because this manager lags behind would suggest that it is not.
             log.warning("a write is not visible here yet", index=index)

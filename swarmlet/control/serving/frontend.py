@@ -1,7 +1,5 @@
 """Code shared by the two front ends of the control API: the Docker Engine API and the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing

@@ -4,8 +4,6 @@ Errors travel as a gRPC code and the text that the user sees. The rest of contro
 gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -77,7 +75,7 @@ async def call(method: UnaryMethod[R], request: object, *, timeout: float | None
         raise ConnectionLost("the connection was closed") from None
 
 
-async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R, None]:
+async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R]:
     """The responses of a streaming call of a stub's method. Raises SwarmletErrors.
 
     The call ends with the generator: close it (contextlib.aclosing) when done.
@@ -97,7 +95,7 @@ async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R, 
             responses.cancel()
 
 
-async def duplex(method: Callable[[], Any], requests: AsyncIterator[object]) -> AsyncGenerator[Any, None]:
+async def duplex(method: Callable[[], Any], requests: AsyncIterator[object]) -> AsyncGenerator[Any]:
     """Yields the responses of a method that takes further requests while it answers. See `stream`."""
     call = method()
     end = CallStatus(call)
@@ -186,7 +184,7 @@ async def _serve_stream(
     operation: Stream[Q, R],
     request: Q,
     context: _Context,
-) -> AsyncGenerator[R, None]:
+) -> AsyncGenerator[R]:
     async with reporting_errors(context):
         options = await _options(context, identify, operation)
         # The generator holds a subscription: it must end with the call, not at the next garbage collection.
@@ -198,7 +196,7 @@ async def _serve_stream(
 @asynccontextmanager
 async def reporting_errors(
     context: _Context, leader_address: Callable[[], str] = lambda: ""
-) -> AsyncGenerator[None, None]:
+) -> AsyncGenerator[None]:
     """Ends a call of any service with the block's error, as `error_of` reads it.
 
     `leader_address` is for errors that do not say which manager leads instead.

@@ -3,8 +3,6 @@
 The texts are Docker's, with the name of our command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmlet.api.errors import FailedPrecondition, Unavailable

@@ -4,8 +4,6 @@ A manager that has only lost its link to the leader says that instead.
 Based on what this one manager sees. Used by `forwarding`; `grpc` marks these errors on the wire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Translates changes of the cluster into Docker's events: types, actions and attributes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ only kept in memory. Every manager has the same events, as it applies the same c
 its manager continues at another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque
@@ -65,7 +63,7 @@ class EventLog:
         self._dropped_index = self._store.applied_index
         self._wake_readers()
 
-    async def read(self, request: pb.EventsRequest) -> AsyncGenerator[pb.EventsResponse, None]:
+    async def read(self, request: pb.EventsRequest) -> AsyncGenerator[pb.EventsResponse]:
         """Yields events from `since`, `after_index` or now, until `until` or until the reader stops.
 
         Raises InvalidArgument for an unknown filter or an invalid time.

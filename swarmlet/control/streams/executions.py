@@ -1,7 +1,5 @@
 """`service exec`, `attach` and `stats`: finds the tasks, and sends the requests to their nodes."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
@@ -25,7 +23,7 @@ _STARTED = (pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING)
 
 async def execute(
     view: Tables, agents: AgentCaller, requests: AsyncIterator[pb.ExecRequest]
-) -> AsyncGenerator[pb.ExecOutput, None]:
+) -> AsyncGenerator[pb.ExecOutput]:
     """Runs the command in the first request, with the other requests as its input.
 
     Raises InvalidArgument, NotFound, and FailedPrecondition if no command can run in the task.
@@ -71,7 +69,7 @@ def engine_advice(view: Tables, request: pb.ExecRequest) -> str:
 
 async def service_stats(
     view: Tables, agents: AgentCaller, request: pb.ServiceStatsRequest
-) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
+) -> AsyncGenerator[pb.ServiceStatsResponse]:
     """The resource usage of the requested tasks, by node, once or repeatedly. Raises NotFound."""
     requested = pb.StatsCall(follow=request.follow)
     for reference in request.references:

@@ -1,7 +1,5 @@
 """The source of the lines of `service logs`: the interface between control and the leader's log broker."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -67,12 +65,12 @@ class LogSource(Protocol):
 
     def service_logs(
         self, subject: LogSubject, options: pb.LogOptions
-    ) -> AsyncGenerator[pb.ServiceLogsResponse, None]: ...
+    ) -> AsyncGenerator[pb.ServiceLogsResponse]: ...
 
 
 async def read_logs(
     view: Tables, source: LogSource, request: pb.ServiceLogsRequest
-) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+) -> AsyncGenerator[pb.ServiceLogsResponse]:
     """The lines of what the request names. Raises NotFound or InvalidArgument."""
     if not request.options.stdout and not request.options.stderr:
         raise InvalidArgument("Bad parameters: you must choose at least one stream")

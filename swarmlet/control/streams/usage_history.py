@@ -1,7 +1,5 @@
 """The resource usage of a service or node in the last hour: queries the nodes, and sums their series."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Iterable, MutableSequence
@@ -27,7 +25,7 @@ TIMEOUT_SECONDS: Final = 20.0
 
 async def usage_history(
     view: Tables, agents: AgentCaller, request: pb.UsageHistoryRequest, *, own_id: str
-) -> AsyncGenerator[pb.UsageHistoryResponse, None]:
+) -> AsyncGenerator[pb.UsageHistoryResponse]:
     """Yields one response with a service's or node's usage, summed over the nodes. Raises NotFound."""
     if request.node:
         service_id, expected = "", {find_node(view, request.node, own_id=own_id).id}

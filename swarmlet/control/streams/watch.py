@@ -1,7 +1,5 @@
 """The stream of changes that users see: first all objects, then every change, without a gap."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator
 from collections.abc import Set as AbstractSet
 
@@ -19,7 +17,7 @@ _Event = tuple[pb.ChangeKind.ValueType, StoredObject]
 
 
 class Watches(ControlBase):
-    async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         """Yields responses in commit order, until the reader stops.
 
         One with `snapshot` set replaces everything received before. A large snapshot continues in the

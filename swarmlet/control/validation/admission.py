@@ -1,7 +1,5 @@
 """The extension point at which features check users' changes. `swarmlet.admission` fills it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple

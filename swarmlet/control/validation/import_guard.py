@@ -13,8 +13,6 @@ turns of the event loop, which a transaction cannot. Both ask `rules.data.storag
 was dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """What users may do to a service that the swarm manages itself. The router is the only one."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from swarmlet.api import pb

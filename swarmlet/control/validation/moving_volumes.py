@@ -1,7 +1,5 @@
 """Refuses changes that would disturb the move of a volume."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.rules.data.volumes import is_moving, volume_argument, volume_names

@@ -4,8 +4,6 @@ The rules and their words are SwarmKit's (manager/controlapi/network.go) and, wh
 them to its allocator, the Docker Engine's; all are checked before a network is stored.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from itertools import combinations

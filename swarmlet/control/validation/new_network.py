@@ -1,7 +1,5 @@
 """Checks a new network against the cluster's other networks and its nodes' plugins."""
 
-from __future__ import annotations
-
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists, InvalidArgument
 from swarmlet.control.validation.network_spec import POOL_OVERLAPS, check_overlay_options

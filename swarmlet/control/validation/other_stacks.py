@@ -4,8 +4,6 @@ A file can give these objects a `name`. If it is deployed under two names, both 
 object. While both use it, it is like an external one for each of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarmlet.api import pb

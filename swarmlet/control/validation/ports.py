@@ -4,8 +4,6 @@ A routed (ingress) port is taken in the whole cluster, a host port only on its n
 and the scheduler keeps them apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from swarmlet.api import pb

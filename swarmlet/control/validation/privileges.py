@@ -4,8 +4,6 @@ Docker's services cannot request them at all. Capabilities and bind mounts are n
 Docker, anyone who may create services is trusted with them.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.rules.services.privileges import PRIVILEGES, refusal, spec_refusal

@@ -3,8 +3,6 @@
 The rules and their words are SwarmKit's (manager/controlapi/config.go and secret.go).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -3,8 +3,6 @@
 They are refused where they are new. A service that has one already can still be changed and rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import pb

@@ -5,8 +5,6 @@ executor's. Errors that Docker would find only on the node (a mount source, a po
 reported here, before anything is stored.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections import defaultdict

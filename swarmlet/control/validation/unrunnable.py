@@ -5,8 +5,6 @@ request: without replicas, in a service that has them already, and on nodes that
 they run processes or have no overlays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import networks, pb

@@ -1,7 +1,5 @@
 """The data of the plots of a service or node: its last hour, and the deployments in it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

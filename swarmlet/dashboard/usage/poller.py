@@ -1,7 +1,5 @@
 """The resource usage of tasks, requested from the nodes once for all tabs that show it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Hides credentials in the queries of the router's access log, which Traefik writes as they were sent."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Answers what the router passes on to its agent: ACME's HTTP challenges (RFC 8555, 8.3), and hooks."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import AsyncIterator

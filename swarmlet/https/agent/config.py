@@ -4,8 +4,6 @@ Host names and paths go into Traefik's rules unescaped: control accepts no chara
 The options of routes and trusted proxies are translated in `options`.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

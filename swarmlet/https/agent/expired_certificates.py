@@ -5,8 +5,6 @@ their names, whatever their dates. So an expired certificate, which another rout
 one. Any other expired certificate stays, since it tells a visitor what is wrong.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -37,6 +35,6 @@ def _names_and_expiry(chain_pem: str) -> tuple[list[str], datetime]:
     try:
         leaf = x509.load_pem_x509_certificate(chain_pem.encode())
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return [], datetime.max.replace(tzinfo=UTC)
     return [name.lower() for name in names.get_values_for_type(x509.DNSName)], leaf.not_valid_after_utc

@@ -1,7 +1,5 @@
 """Forwards to the leader the hook calls that the router receives at the host names of routes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 No firewall of the host is in the way there, and no other container can get there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

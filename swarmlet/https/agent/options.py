@@ -4,8 +4,6 @@ Traefik drops a router whose middleware is missing or invalid, and a shorter rou
 So a route whose secret or login service is missing keeps a valid router, which responds 503.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

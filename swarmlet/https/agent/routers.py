@@ -4,8 +4,6 @@ The agent hands over every assignment, and its worker starts tasks through `runn
 memory, and in the routers' files, which are in a tmpfs and end with their tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The requests of each route, read from Traefik's metrics."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping

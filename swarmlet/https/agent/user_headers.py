@@ -4,8 +4,6 @@ Many servers read every character of a header's name that is no letter or digit 
 setting against that is for all services at once, and versions before 3.7.12 do not start with it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import lru_cache

@@ -4,8 +4,6 @@ The library's own loops run an order from beginning to end. Here every step begi
 the authority, so that any leader can take the next one.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Reads the secrets that the swarm's ACME settings name. No error has any part of their data."""
 
-from __future__ import annotations
-
 import re
 
 from swarmlet.api.errors import InvalidArgument

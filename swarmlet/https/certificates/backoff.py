@@ -1,7 +1,5 @@
 """When a certificate may be ordered again after a failure. Pure; times are seconds since the epoch."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 

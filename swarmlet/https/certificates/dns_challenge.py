@@ -4,8 +4,6 @@ A record is stored with its certificate from before it is created until the prov
 So a new leader removes those of the leader before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Creates and deletes the records of DNS challenges through `lexicon_call`, and looks them up."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -119,7 +117,7 @@ def _is_served(name: str, value: str, server: NameServer) -> bool | None:
         response = DNSRecord.parse(query.send(*server, **arguments))
         if response.header.tc:
             response = DNSRecord.parse(query.send(*server, tcp=True, **arguments))
-    except (OSError, DNSError):
+    except OSError, DNSError:
         return None
     if response.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
         return None

@@ -4,8 +4,6 @@ An order's key is stored before the authority hears of it, its URL before the ch
 with the time of the next attempt. So a new leader resumes orders, and keeps to the backoff.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

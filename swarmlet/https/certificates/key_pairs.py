@@ -3,8 +3,6 @@
 Loading an RSA key can take a large part of a second: call these in a thread. Errors never show a key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import datetime, timedelta

@@ -5,8 +5,6 @@ The request is JSON on standard input, which keeps credentials out of the list o
 JSON on standard output, without them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal
@@ -128,7 +126,7 @@ def _provider(name: str, zone: str, user_options: dict[str, str]) -> Any:
         provider = provider_class(
             config.with_dict({"provider_name": name, "domain": zone, name: provider_options})
         )
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise ValueError(f"an option in the secret is missing or malformed; {usage}") from None
     if name == "ddns":
         provider._run_query = partial(_send_update, provider_options["ddns_server"])

@@ -3,8 +3,6 @@
 There is one key: a wildcard that comes or goes concerns any number of names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ Comparing its addresses with the nodes' would fail behind NAT and load balancers
 challenges, while this check can be repeated at no cost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import secrets

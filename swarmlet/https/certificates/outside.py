@@ -1,7 +1,5 @@
 """The certificate issuer's interfaces to ACME, DNS and threads. Simulations replace them all."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar

@@ -1,7 +1,5 @@
 """Certificates of routes as users list, add, renew and remove them. The leader makes the automatic ones."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC
 

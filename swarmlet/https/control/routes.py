@@ -1,7 +1,5 @@
 """Routes, listed with their certificates. They are changed as a part of their service's spec."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb, taskstate
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.resources.clusters import require_cluster

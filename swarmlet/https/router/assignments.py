@@ -4,8 +4,6 @@ Like secrets, they are sent to a node while it has a task that uses them. The ro
 endpoint table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256

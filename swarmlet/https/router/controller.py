@@ -1,7 +1,5 @@
 """The controller of the router's service: it exists while there is a route. Its one key is "router"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 

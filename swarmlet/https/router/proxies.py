@@ -3,8 +3,6 @@
 The agent reads them back from the router's task, so its rules always agree with the running Traefik.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.https.routes.options import canonical_ranges
 from swarmlet.rules.routes.router import ENTRY_POINTS

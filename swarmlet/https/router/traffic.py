@@ -1,7 +1,5 @@
 """The router's arguments for its metrics, its access log, and paths that it passes on unchanged."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 Whatever is accepted here must be valid for Traefik, which would drop the route, or refuse all routes.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Names and paths end up in the router's rules, so only characters without a meaning there are accepted.
 """
 
-from __future__ import annotations
-
 import re
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Reads the password files of routes, in the format of `htpasswd`. No error quotes a line."""
 
-from __future__ import annotations
-
 import re
 
 from swarmlet.api.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """Validates the swarm's settings for the authority that certificates are ordered from."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Checks the options of routes against the swarm: their secrets, login services and redirects."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Checks and applies the swarm's settings for the router."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from swarmlet.api import pb

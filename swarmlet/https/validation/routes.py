@@ -1,7 +1,5 @@
 """Validation of routes, and the rules that keep the router's name and ports free."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ A machine's daemon answers at the same socket as any other node's, through the f
 holds no state: a machine is found by the pid file of its QEMU.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import signal

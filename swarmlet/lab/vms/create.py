@@ -4,8 +4,6 @@ Installing takes most of the time, so it is done once: on a machine whose disk t
 the others, and is cached for the next lab. Blocking, so that Ctrl-C ends it at any point.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Every command is run as shown. Each claim is checked on the way; one that does n
 the exit status 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

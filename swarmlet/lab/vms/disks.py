@@ -3,8 +3,6 @@
 A lab has its own link to that disk, so the cache can be replaced or deleted while the lab runs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The image that machines boot: a file, or a download that is checked and cached. Blocking."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -5,8 +5,6 @@ and its published ports, and sets its clock. It also is the load balancer in fro
 the loopback address, and hands connections to the nodes in turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

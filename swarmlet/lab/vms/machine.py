@@ -3,8 +3,6 @@
 Methods block, except those that may wait for minutes: Ctrl-C could not end those in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

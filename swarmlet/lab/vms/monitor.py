@@ -1,7 +1,5 @@
 """Commands to a running QEMU, in its protocol QMP. Blocking."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

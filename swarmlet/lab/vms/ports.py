@@ -1,7 +1,5 @@
 """Which port of the host leads to a published port, and the forwarder's report of that."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

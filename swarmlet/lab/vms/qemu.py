@@ -1,7 +1,5 @@
 """Finds this host's QEMU and its accelerator, and builds the command lines. Blocking."""
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import os

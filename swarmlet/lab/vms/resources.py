@@ -1,7 +1,5 @@
 """Checks that this host has the programs, memory, disk space and ports for virtual machines."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import sys

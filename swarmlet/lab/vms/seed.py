@@ -3,8 +3,6 @@
 The lab uses none of the user's own keys or settings, and adds nothing to them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -3,8 +3,6 @@
 A cut machine stays cut while it is off: a file in its directory records the cut.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

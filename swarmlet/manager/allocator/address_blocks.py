@@ -6,8 +6,6 @@ get one each, as long as tasks and services keep at least half of the network. A
 the node or the network is removed, but for single addresses that others ask for (see `leases`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from swarmlet.api import networks, pb

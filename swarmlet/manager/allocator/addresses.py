@@ -6,8 +6,6 @@ address: so a released one is assigned again as late as possible, also by a new 
 The virtual IPs of removed services are the last to be given to others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from swarmlet.api import networks, pb

@@ -12,8 +12,6 @@ of one that is gone), "node", "leases" (of a node), "down" (a node); and the kin
 "subnets" changed hands, "recalls" may have ended, and "predefined", the networks that every cluster has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta

@@ -5,8 +5,6 @@ leaving it out. An address that another node holds without using it is recalled.
 has said that it will not use it again, since nodes give out what they hold without asking.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator
 from copy import deepcopy

@@ -7,8 +7,6 @@ A task that must not run twice keeps its address for as long as its successor ha
 waits for an orphaned task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

@@ -3,8 +3,6 @@
 Used by `subnets` and `addresses`; does not know the stored tasks and networks.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import socket

@@ -5,8 +5,6 @@ lowest free one, and are kept across updates. The scheduler keeps host-mode port
 clashing on a node.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -6,8 +6,6 @@ ports there; none in dnsrr mode. On a network with IPv6 it has one of each famil
 Called by the allocator, and by orchestrators for each task that they create: most are ready at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 

@@ -6,8 +6,6 @@ end of the first pool, because every published task of the cluster has an addres
 IPv6 subnets come from a prefix of the cluster's own (RFC 4193).
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import itertools

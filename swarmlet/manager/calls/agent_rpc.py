@@ -4,8 +4,6 @@ Agents open all connections. `control` uses `call` through a protocol of its own
 package. Messages in transit are limited in both directions, so a slow reader slows the writer down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -51,7 +49,7 @@ class AgentRpc:
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         *,
         seconds: float = RESPONSE_SECONDS,
-    ) -> AsyncGenerator[pb.AgentAnswer, None]:
+    ) -> AsyncGenerator[pb.AgentAnswer]:
         """Yields the agent's answers until the call ends. Closing the generator makes the agent stop.
 
         Raises Unavailable if the node is not connected, is disconnected during the call, or sends no first
@@ -98,7 +96,7 @@ class AgentRpc:
 
     async def answer(
         self, node_id: str, responses: AsyncIterator[pb.AgentAnswer]
-    ) -> AsyncGenerator[pb.ExecInput, None]:
+    ) -> AsyncGenerator[pb.ExecInput]:
         """Serves the agent's side of a call: takes its answers and yields the caller's input until the end.
 
         Raises NotFound if no call is waiting for the answer, InvalidArgument if an answer is too large.

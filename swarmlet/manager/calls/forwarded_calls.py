@@ -4,8 +4,6 @@ They go to a service that only managers may call, and name the node as its certi
 then checks them as if the node had called.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
@@ -36,7 +34,7 @@ class CallsToLeader:
             async for _ in responses:
                 pass
 
-    def answer(self, answers: AsyncIterator[pb.AgentAnswer]) -> AsyncGenerator[pb.ExecInput, None]:
+    def answer(self, answers: AsyncIterator[pb.AgentAnswer]) -> AsyncGenerator[pb.ExecInput]:
         """Forwards an agent's responses to the leader, and yields the caller's input."""
         return self._stream("Answer", answers)
 
@@ -54,7 +52,7 @@ class CallsToLeader:
         with _refusal_is_temporary():
             return await call(self._method(rpc), request, timeout=CALL_SECONDS)
 
-    async def _stream(self, rpc: str, requests: AsyncIterator[object]) -> AsyncGenerator[Any, None]:
+    async def _stream(self, rpc: str, requests: AsyncIterator[object]) -> AsyncGenerator[Any]:
         with _refusal_is_temporary():
             async with aclosing(duplex(self._method(rpc), requests)) as responses:
                 async for response in responses:

@@ -7,8 +7,6 @@ Runs on the leader, where the agents' sessions are. Agents send their log lines 
 stored; a slow reader slows the agents down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict
@@ -65,7 +63,7 @@ class LogBroker:
 
     async def service_logs(
         self, subject: LogSubject, options: pb.LogOptions
-    ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    ) -> AsyncGenerator[pb.ServiceLogsResponse]:
         """Yields the log lines of the tasks that `subject` selects, as they arrive from the nodes.
 
         Without follow it ends when every node has sent its lines. With follow it ends when the selected tasks

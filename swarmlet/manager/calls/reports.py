@@ -4,8 +4,6 @@
 the leader, where the agents' sessions are; agents answer through `take`. Nothing is stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Callable
@@ -48,7 +46,7 @@ class ReportCollector:
 
     async def network_reports(
         self, network_ids: tuple[str, ...], service_id: str
-    ) -> AsyncGenerator[pb.NodeNetworkReport, None]:
+    ) -> AsyncGenerator[pb.NodeNetworkReport]:
         """Yields one result per node as it arrives: its report, or the reason why there is none."""
         requested = [
             asyncio.ensure_future(self._request_with_retry(node.id, network_ids, service_id))

@@ -6,8 +6,6 @@ continue, the caller is a copy. It is stored in `Node.copies`, so that every lea
 original is off.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -6,8 +6,6 @@ watch of the store marks what changed in the sessions concerned, so the cost of 
 depend on how many nodes or tasks there are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -5,8 +5,6 @@ that change. Nodes without a session count too: they either reconnect or become 
 change, but does not confirm within 10 s, is logged as slow, and tasks do not wait for it until it catches up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

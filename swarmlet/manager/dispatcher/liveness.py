@@ -8,8 +8,6 @@ it. When a manager begins to lead, the silence of every node begins anew. When m
 together, the leader suspects its own link, and extends their grace periods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

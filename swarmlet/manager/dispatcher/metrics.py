@@ -1,7 +1,5 @@
 """Metrics of tasks' state changes: counts and durations, taken by the leader from the store's changes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from google.protobuf.timestamp_pb2 import Timestamp

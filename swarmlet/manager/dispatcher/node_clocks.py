@@ -4,8 +4,6 @@ An agent reports its time in its hello, and again after its clock was set. Betwe
 extrapolates that time with its own monotonic clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -6,8 +6,6 @@ no memory and gets the current state. Messages for many agents are made and seri
 `assignments.networks`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

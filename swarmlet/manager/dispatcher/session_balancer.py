@@ -3,8 +3,6 @@
 If two or more followers relay sessions, the leader keeps none itself, since it has enough to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Container, Mapping, Sequence

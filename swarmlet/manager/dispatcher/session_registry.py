@@ -3,8 +3,6 @@
 Owned by the dispatcher, which makes the sessions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ either rule are dropped. A report is confirmed once it is committed, so agents r
 with a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

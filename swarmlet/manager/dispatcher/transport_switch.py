@@ -4,8 +4,6 @@ Sessions are gRPC streams. In a large swarm those would keep the leader busy, so
 `transports.stream`, which other managers can relay.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from itertools import islice

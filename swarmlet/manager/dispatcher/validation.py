@@ -5,8 +5,6 @@ of the cluster, but one that is broken or taken over must not be able to fill th
 or to put unreadable data into it. An honest agent stays within every bound.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from google.protobuf.message import Message

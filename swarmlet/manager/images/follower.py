@@ -4,8 +4,6 @@ A new digest is an ordinary update through `control`, so the service's own updat
 settings apply. What was found, calls of webhooks and backoffs are in the store, for the next leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -198,7 +196,7 @@ class ImageFollower:
             try:
                 if not await self._roll_out(service, tag_check):
                     deferred.append(service.id)
-            except (NotLeader, Unavailable, UnknownOutcome):
+            except NotLeader, Unavailable, UnknownOutcome:
                 raise
             except SwarmletError as error:
                 refusals[service.id] = error.message
@@ -236,7 +234,7 @@ class ImageFollower:
         try:
             with acting_as(FOLLOWER):
                 await self._control.update_service(request)
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             return False
         log.info("rolling out a new image", service=spec.name, image=tag_check.image.name)
         return True

@@ -4,8 +4,6 @@ Also removes the images that no service, stored revision or task names, and spar
 Runs on the leader. It compares the nodes' descriptions with the store, so a new leader just starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress

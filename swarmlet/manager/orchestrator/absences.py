@@ -4,8 +4,6 @@ The count is stored, so that a new leader continues it. It is a sum of the short
 the difference of two timestamps, so neither the swarm's downtime nor a clock step counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta

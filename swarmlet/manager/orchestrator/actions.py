@@ -3,8 +3,6 @@
 `slot` and `rollout` only return actions. `carry_out` alone adds them to a plan, and sets its timer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import NamedTuple

@@ -5,8 +5,6 @@ target, with a tolerance of 10%. It scales up at once, but down only to the high
 within its stabilization window. Keys are service ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from math import ceil

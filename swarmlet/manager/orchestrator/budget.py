@@ -8,8 +8,6 @@ which however does not cover updates and has no monitor time.
 Everything is read from the tasks, so a new leader continues where the old one stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property

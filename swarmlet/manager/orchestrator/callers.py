@@ -4,8 +4,6 @@ The rules are in `rules.services.callers`. `known_ports` then derives the ports 
 keep.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime

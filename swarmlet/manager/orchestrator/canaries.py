@@ -4,8 +4,6 @@ A secret that gets new data meanwhile reaches the canaries first. Once they have
 other tasks get it too and keep their revision, because they must not keep a password that is no longer valid.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator import gate, rollout

@@ -1,7 +1,5 @@
 """The context in which a service is planned: the service, and the tasks of each slot by role."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from functools import cached_property

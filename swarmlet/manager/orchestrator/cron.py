@@ -4,8 +4,6 @@ The service's job status stores when the next run is due, so a new leader neithe
 Called by `jobs`, which knows whether the previous run has ended.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb

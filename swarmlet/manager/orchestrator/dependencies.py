@@ -6,8 +6,6 @@ wait. A task that is started after this timeout uses up no attempt either. `stac
 services within a deployment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from swarmlet.api import pb

@@ -8,8 +8,6 @@ Dependents leave before their dependencies, and global tasks last, like Nomad's 
 read from the tasks, so a new leader continues the drain.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 Leadership may pass both ways during an upgrade, so every plan of a slot with two tasks asks here first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarmlet.api import pb

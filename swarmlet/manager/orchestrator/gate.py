@@ -6,8 +6,6 @@ than canaries keep their revision, and added tasks get the *stable* revision, wh
 `pre_start` and `rollout` plan the two stages.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from datetime import datetime
 

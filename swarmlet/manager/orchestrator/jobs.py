@@ -5,8 +5,6 @@ for each requested completion or, in a global job, one on every eligible node. A
 the run has completed in it. A failed task is replaced according to the restart policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -5,8 +5,6 @@ tasks that it did not replace. Such a task gets the placement and the position i
 would have. All other code can then read both from the task, without knowing the service's history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 The rules are in `rules.services.readiness`. A new task gets its expected ports when it is created.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Checks whether a service's last good revision can still run: for a rollback, or during a paused update."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from swarmlet.api import pb

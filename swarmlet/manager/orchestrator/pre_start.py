@@ -5,8 +5,6 @@ tasks of the service are known to have ended. So no leader runs a step twice con
 not retried until a user deploys again, unless its node has rejected it and another node may accept it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from swarmlet.api import pb

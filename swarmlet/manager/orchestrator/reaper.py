@@ -13,8 +13,6 @@ Keys are slot keys, ("node", id) for a node that is down or removed, and ("servi
 service whose history may have to shrink. An empty service id means all services.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 

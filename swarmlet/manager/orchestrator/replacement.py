@@ -5,8 +5,6 @@ and the new task's revision are chosen here, and only here is the disruption bud
 takes the replacement to its end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import deepcopy
 from datetime import datetime

@@ -6,8 +6,6 @@ with two exceptions. First, the loss of a node does not count as an attempt, and
 delay. Second, if the policy has a maximum delay, consecutive restarts back off exponentially.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb

@@ -8,8 +8,6 @@ until it has stayed up for a moment. Slots in which nothing serves are replaced 
 that a series of bad releases costs no more replicas than one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 

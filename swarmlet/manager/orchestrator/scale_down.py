@@ -1,7 +1,5 @@
 """Chooses the slots that a replicated service loses when it is scaled down."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from swarmlet.api import pb

@@ -5,8 +5,6 @@ global service has one on every node that is up, not drained, and meets the cons
 of jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -6,8 +6,6 @@ The old task keeps running until the new one has been ready for a moment. If it 
 until the new one is prepared, so an image that cannot be pulled causes no downtime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 

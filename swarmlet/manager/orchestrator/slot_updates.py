@@ -1,7 +1,5 @@
 """Reads from the tasks of a slot how far its update is, and which task has failed. `rollout` acts on that."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

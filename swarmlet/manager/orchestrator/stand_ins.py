@@ -3,8 +3,6 @@
 `manager.returning_tasks` decides which of the two tasks stays when the node is back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 

@@ -3,8 +3,6 @@
 Queries are pure functions of the view. Edits check their preconditions again in the transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

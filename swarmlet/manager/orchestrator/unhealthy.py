@@ -8,8 +8,6 @@ This controller only sets `Task.evicted`. The dispatcher drains the task, its ag
 restart policy replaces it. Everything is read from the tasks, so a new leader continues the sequence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Sends the orchestrator's events to the update state machine, and checks automatic rollbacks first."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from swarmlet.api import pb

@@ -4,8 +4,6 @@ An update may wait for a time, or for something outside the orchestrator, such a
 replica, however long that takes. Any other wait is a stall, and nothing promises that it ends.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

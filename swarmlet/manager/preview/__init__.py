@@ -8,8 +8,6 @@ model of the scheduler would differ from it, and each difference would be a loss
 protocol calls each finding a `Loss`. Front ends ask through `stack.losses`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """A requested change, and which services it removes, renames or leaves as orphans."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from itertools import product
 

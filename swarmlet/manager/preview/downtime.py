@@ -1,7 +1,5 @@
 """Finds the updates that stop all replicas of a published service before a new one serves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Finds where a drain moves each task, and which services it leaves without any, by the real scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

@@ -4,8 +4,6 @@ Only services that may have data take part, with the tasks that can decide where
 depends on the change, and hardly on the size of the swarm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Set
 from copy import deepcopy
 from dataclasses import dataclass, field

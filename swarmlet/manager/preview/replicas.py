@@ -1,7 +1,5 @@
 """How many replicas an update or a drain leaves, and whether a disruption budget will hold a drain up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Side effects of changed specs: ended backups, unsent files, late stop settings and shared aliases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 This reads facts, and predicts nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ the nodes: the source node has at least two tasks more than the target. Each mov
 squared task counts without raising a sum of higher priority, so a rebalance always terminates.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime

@@ -4,8 +4,6 @@ The node with the folder's data comes first, then a node where other tasks mount
 for a node with data. `manager.volumes.claims` claims a folder once a task has written to it.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.rules.data.project_files import folder_names, saved_files, writable_configs, writable_copies

@@ -4,8 +4,6 @@ Its task has crashed, its host has rebooted, or it was stopped for a backup, a r
 scheduler places the successors of such tasks first, and reserves for those that wait or do not exist yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 A task is expected to use as much as its service's median replica. An unmeasured node is assumed to have room.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Finds the earlier tasks that affect a task's placement: its predecessor, and its volumes' last user."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.releases import runs_too_old
 from swarmlet.api.taskstate import has_run, is_desired_up, is_occupying

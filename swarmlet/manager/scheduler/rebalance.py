@@ -7,8 +7,6 @@ evened out, but only with the services in a user's request: such a move may brie
 The controller has one key, and a pass begins at most one move, so each move accounts for all earlier moves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 

@@ -6,8 +6,6 @@ number of nodes and on the services that have pending tasks, not on the tasks of
 fits nowhere is left out until its service changes, or room may have come free.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Generator, Iterable, Iterator, Sequence
 from copy import deepcopy

@@ -12,8 +12,6 @@ round-robin; and nodes that are to blame for the service's failures (`placement.
 All nodes are ranked, but only the best are filtered, so the cost of filtering grows with the number of tasks.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Generator, Iterable, Iterator
 

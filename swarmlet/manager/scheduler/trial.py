@@ -4,8 +4,6 @@
 steps, on any manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 If the node is uncertain, the task stays pending with a reason: on an empty volume it would serve wrong data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta

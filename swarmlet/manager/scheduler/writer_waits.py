@@ -6,8 +6,6 @@ or a move of the volume, the service that ran last keeps the data, and failing t
 No task is ever stopped.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ without a battery boots with the time of its shutdown, and a suspended one wakes
 The grace period is running time, not a date, so that neither a wrong clock nor more time off changes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

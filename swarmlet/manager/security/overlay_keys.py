@@ -12,8 +12,6 @@ if no node lacks the next key, the keys are then rotated at once.
 No key is ever logged.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

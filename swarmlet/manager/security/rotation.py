@@ -5,8 +5,6 @@ removed: otherwise it and the other nodes would not accept each other's certific
 of an unfinished join most likely has no host that could come back, so it is removed once its time is over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 

@@ -5,8 +5,6 @@ earlier revision refers to it. One that a user has removed is kept only while it
 Keys: ("secret" or "config", id), and "all".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import Any

@@ -7,8 +7,6 @@ in which pinned services had data before they were pinned. After a user's claim,
 use other copies. A database's default claim ends when its service makes a choice, or gets more replicas.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta

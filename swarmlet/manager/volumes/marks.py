@@ -5,8 +5,6 @@ former node is unreachable, so it keeps the mark as pending until that node repo
 a user chooses the marked data after all, or when the move that set it has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

@@ -13,8 +13,6 @@ Installing it cannot be undone. So once one of several volumes may have lost its
 not fail: it stores the error and tries again, and the tasks wait, until it succeeds or a user cancels it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, suppress
@@ -331,7 +329,7 @@ class _Move:
         volume: _Volume,
         call: pb.VolumeCall,
         inputs: AsyncIterator[pb.ExecInput] | None = None,
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         call.name = volume.key.name
         call.move_id = volume.claim.move.id
         return call_node(self._store.view, self._agents, node_id, call, inputs)

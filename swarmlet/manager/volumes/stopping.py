@@ -5,8 +5,6 @@ for the stop is stored: the move in the volume's claim, or the service's `stoppe
 any leader, also after a failure. Meanwhile the scheduler keeps its resources: see `scheduler.kept_room`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Turns the engine's archive of old data into one for `volume import`, and digests both."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

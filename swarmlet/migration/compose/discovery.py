@@ -4,8 +4,6 @@ The old containers are the best evidence, since they show what was really mounte
 there are none, and Compose's own rules for names apply.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Copies the data that was found and placed, puts it in place, and says what it has done."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -76,7 +74,7 @@ class Importer:
             for placed in (entry for entry in self.plan if entry.is_in_place):
                 transfer.claim(self.client, placed)
                 _say(_in_place_message(placed))
-        except (CliError, KeyboardInterrupt):
+        except CliError, KeyboardInterrupt:
             warn(['The import is not complete. Run it again before "swarmlet compose up".'])
             for placed in waiting:
                 with suppress(CliError):

@@ -4,8 +4,6 @@ Data is read as `docker cp` reads it, from a container that mounts it read-only 
 server needs no program, no image and no root login.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """Chooses the node for each volume and path, and says whether the swarm has data there already. Pure."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads which files git tracks on the old server. That tells a deleted file from one that is new here."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 from functools import cache

@@ -5,8 +5,6 @@ the real volume get that data, as in a restore, which keeps what the volume had.
 finds half a copy, whenever the command is interrupted.
 """
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
@@ -111,7 +109,7 @@ def claim(client: Client, placed: Placed) -> None:
         attention.warn(client.write(client.control.ClaimVolume, claim_request).warnings)
 
 
-def _export(client: Client, name: str, node: pb.Node) -> Generator[bytes, None, None]:
+def _export(client: Client, name: str, node: pb.Node) -> Generator[bytes]:
     """Yields the tar archive of a node's volume in chunks."""
     request = pb.ExportVolumeRequest(name=name, node=node.id)
     responses = client.stream(client.control.ExportVolume, lambda: request, may_repeat=lambda: False)

@@ -1,7 +1,5 @@
 """Finds what has happened in Docker's swarm since the import, and would cost a service its data."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from swarmlet.api import pb

@@ -4,8 +4,6 @@ The order is: stop the services with data on the host, drain it, demote it, leav
 Down, with its labels. Each step can be repeated.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Collection, Iterable, Iterator

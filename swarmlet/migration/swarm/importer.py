@@ -4,8 +4,6 @@ Most wait by a claim for a host that has not joined yet. The others have one con
 which no node meets, and which the host's move removes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 

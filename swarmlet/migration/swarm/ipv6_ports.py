@@ -1,7 +1,5 @@
 """Keeps an import from publishing ports over IPv6 that Docker's swarm served over IPv4 only."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A record on the host keeps what Docker knew of it until the move is complete, so
 can be run again when the host no longer reaches a manager of Docker's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields

@@ -1,7 +1,5 @@
 """Converts Docker's networks and services to specs, and creates those that the swarm does not have yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar

@@ -4,8 +4,6 @@ Pure. A spec is changed only where the service would otherwise start without its
 `control.validation.import_guard` keeps the next `stack deploy` from undoing that.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A temporary service on the manager gets all of them, and sleeps. Its image is em
 host's, so no registry is needed. The files are read from the task's tmpfs: nothing is printed or logged.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import json
@@ -59,7 +57,7 @@ def read_secrets(manager: Engine, secrets: Sequence[Json]) -> None:
                 file = tar.extractfile(f"./{secret_id}")
                 assert file is not None
                 spec["Data"] = base64.b64encode(file.read()).decode()
-    except (tarfile.TarError, KeyError):
+    except tarfile.TarError, KeyError:
         raise CliError(f"the task on {manager.host} did not get all secrets") from None
 
 

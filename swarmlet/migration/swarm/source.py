@@ -1,7 +1,5 @@
 """The state of a Docker swarm, as one of its managers tells it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ News is stored before it is posted, and marked as delivered afterwards. So none 
 repeated if its response, or the leader right after it, is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

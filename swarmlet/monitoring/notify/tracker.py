@@ -5,8 +5,6 @@ resolved. After each recurrence it must be absent for longer to count as resolve
 stays open; the same holds for ceasing to be critical. No I/O and no clock.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """One post of news about problems, in JSON that Slack, Discord and ntfy all take, or for Teams."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import json

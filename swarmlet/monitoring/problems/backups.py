@@ -1,7 +1,5 @@
 """Problems of backups: jobs that have failed or are overdue, and data without a backup. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
 from dataclasses import replace

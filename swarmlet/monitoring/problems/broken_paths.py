@@ -1,7 +1,5 @@
 """The problems of nodes that are Ready, but whose containers cannot reach each other. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from swarmlet.control.diagnostics.reachability import vmware_hint

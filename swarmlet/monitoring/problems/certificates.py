@@ -1,7 +1,5 @@
 """Problems of the certificates of routes. Pure."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Final
 

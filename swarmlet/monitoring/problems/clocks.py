@@ -1,7 +1,5 @@
 """Problems of the nodes' clocks, and of node certificates that are not valid now. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final

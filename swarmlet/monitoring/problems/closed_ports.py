@@ -1,7 +1,5 @@
 """The problem of a service whose tasks accept no connections at their expected ports. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

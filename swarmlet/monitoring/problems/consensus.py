@@ -1,7 +1,5 @@
 """Problems of the managers' disks and links, which slow changes down or cause elections. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final

@@ -5,8 +5,6 @@ short enough to read without filters. Normal activity of a cluster, such as star
 problem. `folding` puts the problems that a node's fault explains into that node's problem.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, Flag, auto

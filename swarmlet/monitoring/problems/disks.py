@@ -1,7 +1,5 @@
 """The problem of a node whose engine's disk is nearly full, or cannot be written at all."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Fault, Problem

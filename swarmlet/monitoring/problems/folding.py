@@ -4,8 +4,6 @@ A problem is folded only if the faults of nodes explain all of it. A service tha
 keeps its own entry, because fixing the node would not be its remedy.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Each single gap is over before it would be posted as a node that is down.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Final

@@ -4,8 +4,6 @@ This is only for people. JSON and notifications keep a problem for each service,
 how many others have the same problem.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

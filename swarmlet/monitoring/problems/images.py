@@ -1,7 +1,5 @@
 """Problems of images: a followed tag that is not rolled out, and replicas that run different builds. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from swarmlet.monitoring.problems.detection import WARNING, Problem

@@ -4,8 +4,6 @@ A job may run once a night, so time alone resolves nothing: a failure or a skipp
 later run has succeeded.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import replace

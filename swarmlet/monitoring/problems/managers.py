@@ -1,7 +1,5 @@
 """Problems of the group of managers: no leader, or managers that are missing. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 

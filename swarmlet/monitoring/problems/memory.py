@@ -1,7 +1,5 @@
 """The problems of nodes whose memory is nearly full or cannot be limited, and of OOM-killed services."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from copy import deepcopy

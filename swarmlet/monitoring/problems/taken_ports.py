@@ -1,7 +1,5 @@
 """The problem of a published port that another service has. Earlier releases could accept both. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarmlet.monitoring.health import Health

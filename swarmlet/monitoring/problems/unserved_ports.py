@@ -4,8 +4,6 @@ Such tasks count as ready, because only ports that a good revision has had are e
 after a first deployment, and after a release that has moved a port away from its callers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

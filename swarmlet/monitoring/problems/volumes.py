@@ -1,7 +1,5 @@
 """Problems of local volumes: data that a task has left behind, or may be about to. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set

@@ -1,7 +1,5 @@
 """Problems of multi-step commands, such as deployments and node upgrades, that were left unfinished."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

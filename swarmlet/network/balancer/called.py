@@ -5,8 +5,6 @@ container on a network would pay that for each backend that leaves any service. 
 services, and the kernel's counters show whether one can have begun a flow since its last listing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

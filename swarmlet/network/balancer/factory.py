@@ -1,7 +1,5 @@
 """Chooses this node's balancer, IPVS or nftables, once when the node sets up its networks."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from contextlib import suppress

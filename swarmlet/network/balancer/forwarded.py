@@ -5,8 +5,6 @@ packet passes. So nftables balances them, with the table `ip swarmlet_forwarded`
 are routers, such as VPN servers and engines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

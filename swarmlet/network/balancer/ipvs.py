@@ -19,8 +19,6 @@ is not touched: a caller's packets are not forwarded, and a container on two net
 between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from ipaddress import IPv4Address
 from socket import AF_INET

@@ -12,8 +12,6 @@ There is one map for each number of backends, never one per service. Conntrack r
 go: changes here do not move them, and those to a backend that is gone are reset.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

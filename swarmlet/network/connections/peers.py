@@ -1,7 +1,5 @@
 """Compares two endpoint tables, to find the peers whose connections must be reset or checked. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ Connections are found before the balancers change, while conntrack still says wh
 IP. They are ended afterwards, so that a program that connects again at once gets another task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -14,8 +14,6 @@ Only probes count, not what the leader says of a node: a daemon may be silent wh
 The two ends decide alone, and may disagree. `resets` settles that when the path answers again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from enum import IntEnum

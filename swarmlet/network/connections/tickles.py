@@ -5,8 +5,6 @@ the other end is alive, that is all. If it no longer knows the connection, it an
 NAT on the way accepts. Works in the calling thread's namespace, and raises OSError.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Collection

@@ -4,8 +4,6 @@ A socket belongs to the namespace in which it was made. So that namespace's thre
 loop uses it. The containers need nothing for this: the kernel answers echo requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket
@@ -235,7 +233,7 @@ async def _exchange(
         while True:
             try:
                 packet, sender = sock.recvfrom(_RECEIVED_BYTES_MAX)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError:
                 # An ICMP error: a port is closed. That shows as a missing answer anyway.

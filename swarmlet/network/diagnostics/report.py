@@ -5,8 +5,6 @@ other, so what still fails has another cause. The managers, which have the repor
 conclusions. Limited in the number of probes and in time, to a few seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket
@@ -161,9 +159,7 @@ def have_all_nodes_answered(report: pb.NetworkReport, table: EndpointTable, node
 
 
 @asynccontextmanager
-async def _ingress_probe_sources(
-    node_id: str, table: EndpointTable
-) -> AsyncGenerator[list[ProbeSource], None]:
+async def _ingress_probe_sources(node_id: str, table: EndpointTable) -> AsyncGenerator[list[ProbeSource]]:
     """Yields the node's own attachment to the ingress network as a probe source, if it has one."""
     attachment, path = own_attachment(table, node_id), Names.of(node_id).namespace
     if attachment is None or not is_sandbox(path):

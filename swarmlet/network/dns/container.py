@@ -1,7 +1,5 @@
 """DNS in one container's network namespace: a resolver's sockets, and the rules that redirect to them."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Counts DNS queries by outcome, for metrics."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

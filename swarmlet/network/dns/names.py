@@ -12,8 +12,6 @@ resolves the name.
 An update may change a service's networks. Its name leads to the network on which most of its tasks serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain

@@ -3,8 +3,6 @@
 Answers are authoritative about names of the cluster's networks. All others are left to an upstream resolver.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import random
 from collections import OrderedDict
@@ -94,7 +92,7 @@ class Responder:
             return None
         try:
             query: Any = DNSRecord.parse(packet)
-        except (DNSError, ValueError, IndexError, KeyError):
+        except DNSError, ValueError, IndexError, KeyError:
             return _malformed(packet)
         if query.header.opcode != 0:
             return _error_response(query, RCODE.NOTIMP)

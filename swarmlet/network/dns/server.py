@@ -4,8 +4,6 @@ Work is bounded for each container, so that none can take another's share: forwa
 are limited in number, and idle clients are cut off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Mapping, Sequence

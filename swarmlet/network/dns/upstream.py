@@ -3,8 +3,6 @@
 Every query has its own socket and a random id, so that an answer cannot be forged without seeing the query.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -5,8 +5,6 @@ end balances them. Everything blocks, and runs in a thread of that namespace. Ra
 something cannot be done.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -8,8 +8,6 @@ So while a packet is in the forward hook, where all filters see it, that address
 route is chosen before, and conntrack has found the connection, so nothing else changes.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Interface
 
 import structlog

@@ -7,8 +7,6 @@ No iptables rule of the host may name an ipset. Users save these rules with thei
 set does not exist, iptables-restore would refuse the whole file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address

@@ -5,8 +5,6 @@ loopback interface. Answers from that address and those ports are routed back to
 the address with its first such client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Collection

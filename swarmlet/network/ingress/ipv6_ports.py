@@ -10,8 +10,6 @@ The task is reached over IPv4, and sees the node. With source=preserve it is tri
 transparent socket that has the client's address; `ipv6_returns` is the task's side of that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -11,8 +11,6 @@ Everything blocks, and runs in a thread in the namespace concerned. The rules ar
 balancers.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable
 from ipaddress import IPv4Address, IPv6Address, IPv6Interface, IPv6Network

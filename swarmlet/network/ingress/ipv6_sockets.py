@@ -1,7 +1,5 @@
 """Sockets in other network namespaces, from which this process connects in the name of IPv6 clients."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import IPv6Address, IPv6Network
 from pathlib import Path

@@ -20,8 +20,6 @@ target. Conntrack gives the second another port, so nftables balances such ports
 for the connections that began earlier.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import Counter

@@ -10,8 +10,6 @@ if the kernel supports these, else iptables rules. They name no interface, so th
 engine has plugged it in.
 """
 
-from __future__ import annotations
-
 import functools
 import socket
 from collections.abc import Collection, Iterable

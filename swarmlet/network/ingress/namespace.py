@@ -8,8 +8,6 @@ The rules are elsewhere (`backend`). Everything blocks: `HostSide` runs in a thr
 namespace, `NamespaceSide` in one in the ingress namespace.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -9,8 +9,6 @@ Each backend is one element, never a rule. Only the first packet of a connection
 remembers the result. The counters see every packet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 from ipaddress import IPv4Address

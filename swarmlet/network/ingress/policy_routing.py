@@ -12,8 +12,6 @@ The first two are nftables rules if the kernel supports these, else iptables rul
 Mark and table are the node's address on the ingress network, as a number.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Collection, Iterable, Sequence
 from ipaddress import IPv4Address, IPv4Interface

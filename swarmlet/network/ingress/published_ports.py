@@ -5,8 +5,6 @@ The kernel publishes what it can (`ingress.routing_mesh`), and this process the 
 they do on such nodes. A port that a program of the host has stays that program's (`ingress.reservation`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -9,8 +9,6 @@ A port that is published already stays so. Its clients are the service's, whiche
 from before earlier versions took its port, or one that started while the daemon restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -13,8 +13,6 @@ routes that `policy_routing` makes in their own namespace. The ingress network i
 published in host mode are the engine's. Clients that come over IPv6 are served by `ipv6_ports`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

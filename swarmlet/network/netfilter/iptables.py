@@ -9,8 +9,6 @@ The first write chooses a variant that the kernel accepts, for the whole process
 calling thread.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

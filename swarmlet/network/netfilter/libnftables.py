@@ -1,7 +1,5 @@
 """The nftables library, in this process: a change takes a millisecond, starting `nft` takes thirty."""
 
-from __future__ import annotations
-
 import ctypes
 import ctypes.util
 import errno

@@ -4,8 +4,6 @@ Through pyroute2, because libnftables reads all elements before it deletes one, 
 keys.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

@@ -5,8 +5,6 @@ alternately would each get the same backend every time. Chains are made in batch
 change of backends rarely needs a new rule, and never removes one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Mapping
 from typing import Generic, NamedTuple, TypeVar

@@ -5,8 +5,6 @@ The rules are in nf_tables, which counts its changes, or in the older ip_tables,
 compared. Works in the namespace of the calling thread.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

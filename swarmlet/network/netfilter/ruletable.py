@@ -5,8 +5,6 @@ whole table is rewritten. Conntrack keeps established connections as they are, a
 rules at any moment.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections import defaultdict

@@ -10,8 +10,6 @@ next packet then reaches a backend that does not know the connection, or none, a
 Everything blocks, and works in the namespace of the calling thread.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Translates pyroute2's netlink errors into BalancerFailed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ MAC and IP addresses are packed bytes here, since a network has thousands. This 
 requests.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from functools import cache

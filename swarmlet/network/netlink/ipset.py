@@ -4,8 +4,6 @@ One iptables rule matches the whole set. So a new entry costs a netlink message 
 and a packet costs one lookup, however many entries there are.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence

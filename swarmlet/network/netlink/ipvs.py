@@ -5,8 +5,6 @@ messages, sent in batches: a service of ten backends takes eleven of them, and a
 services.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -3,8 +3,6 @@
 This module sends nothing but requests to read.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -4,8 +4,6 @@ Messages are packed without pyroute2: every running task is polled, and a node w
 that library. A lookup reads one hash bucket; a dump walks a table that all namespaces share.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -6,8 +6,6 @@ namespace for good. The process and its other threads stay where they are, and n
 A namespace exists for as long as a thread or a socket is in it, or a file holds it, as with `ip netns`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Reads from the kernel that are too frequent for pyroute2, which takes ten times as long. Never writes."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

@@ -5,8 +5,6 @@ A network's devices and addresses are made by calls of `IPRoute`. Such a call ta
 classes, and sent in batches.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

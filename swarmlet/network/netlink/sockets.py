@@ -1,7 +1,5 @@
 """Lists and destroys the TCP sockets of the calling thread's namespace, as `ss` and `ss -K` do. Blocking."""
 
-from __future__ import annotations
-
 import errno
 import math
 import re

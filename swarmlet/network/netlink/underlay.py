@@ -1,7 +1,5 @@
 """Reads the underlay's addresses and MTU. Blocking; changes nothing."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable
 from contextlib import suppress

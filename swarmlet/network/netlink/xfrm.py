@@ -4,8 +4,6 @@ pyroute2 has no message classes for them, so they are defined here, after linux/
 by netlink only, so that no process list ever shows one. This module sends nothing but dump requests.
 """
 
-from __future__ import annotations
-
 import errno
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address

@@ -3,8 +3,6 @@
 Each step has a text for users and the change for the kernel, so that diagnosis and repair cannot differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 

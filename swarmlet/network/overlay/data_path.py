@@ -4,8 +4,6 @@ A tunnel's interface may appear after the daemon has started, or vanish and retu
 is saved, so that the node keeps its address and MTU meanwhile, also after a reboot.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -124,7 +122,7 @@ class DataPath:
             observation = _Observation(
                 saved["configured"], str(IPv4Address(saved["address"])), int(saved["mtu"])
             )
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return None
         return observation if observation.configured == self._configured else None
 

@@ -11,8 +11,6 @@ Called by `overlays`; works in the underlay's namespace, where everything with o
 are passed to the kernel only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import Counter

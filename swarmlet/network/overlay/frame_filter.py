@@ -12,8 +12,6 @@ rule affects them.
 The table is the same with both balancers. It changes with nodes and networks, and not with tasks.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Collection, Iterable, Mapping

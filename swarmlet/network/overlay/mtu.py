@@ -1,7 +1,5 @@
 """Changes the MTU of interfaces that containers and the ingress namespace already have. Blocking."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Remembers what the last sync wrote, so that the next one writes only what has ch
 relies on nothing but what it reads from the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

@@ -6,8 +6,6 @@ says where other nodes' containers are: nothing is learned, nothing is flooded t
 answered here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib
@@ -436,7 +434,7 @@ async def _update_peers_of(network: OverlayNetwork) -> bool:
     """Writes one network's changed peers. Returns False if the network needs a full sync."""
     try:
         return await network.run(partial(network.update_peers, network.spec))
-    except (OverlayFailed, NotFound):
+    except OverlayFailed, NotFound:
         return False
 
 

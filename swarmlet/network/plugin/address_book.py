@@ -5,8 +5,6 @@ description (see `manager.allocator.leases`). Everything is on disk before it is
 hears that it was given back. So after a reboot the node knows what it holds, without any manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Set

@@ -4,8 +4,6 @@ The engine's own IPAM has one fixed range for a network, which could not grow. A
 are confirmed as they are; the network driver checks them, since only it can tell tasks from others.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

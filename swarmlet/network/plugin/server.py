@@ -6,8 +6,6 @@ is the only intended client; anything else gets an error and does no harm.
 Nothing here may ask the engine anything: it holds its locks while it waits for an answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import ipaddress

@@ -4,8 +4,6 @@
 which backends exist. One that does not answer a connection is tried last for a moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import defaultdict

@@ -5,8 +5,6 @@ jump for each port. It names only ports that this process has bound: a rule that
 not shut a program of the host, such as sshd. A family without DOCKER-USER gets no rules.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ The rules are those of `docker_user` and `relay_filter`. Both are imported on fi
 pyroute2, which a node without overlays otherwise never loads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -5,8 +5,6 @@ or SCTP port: a program would take any datagram for a request, and some crash on
 its tasks' socket tables instead (`agent.diagnostics`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -5,8 +5,6 @@ Only this host can tell the two apart. It blocks the whole range, because it lea
 that listens. The table exists only while relays may, and leaves out the ports of the routing mesh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 

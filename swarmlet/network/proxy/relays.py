@@ -6,8 +6,6 @@ address. The number is reported when the task starts, and stays. The node listen
 need that, which in most swarms is never, and serves only the addresses of nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

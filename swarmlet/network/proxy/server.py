@@ -4,8 +4,6 @@
 wherever they run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -8,8 +8,6 @@ Over IPv6, an engine publishes a container's port only with its userland proxy, 
 This module does where the engine has left the port free.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable, Sequence

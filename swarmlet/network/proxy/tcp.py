@@ -9,8 +9,6 @@ request changes nothing, asking another task turns a failure into a short delay.
 connection are checked, and only for the one form of request that may certainly be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

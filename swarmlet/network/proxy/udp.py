@@ -3,8 +3,6 @@
 If a backend refuses datagrams before it has answered any, the next one gets them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import OrderedDict, deque

@@ -8,8 +8,6 @@ detects damage before the user is asked for a passphrase. Scheduled backups are 
 Used by the command line, and by the leader for scheduled backups.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

@@ -4,8 +4,6 @@ Each part is its length and its AES-SIV ciphertext. An HMAC at the end authentic
 order of the parts. Whoever reads the repository learns their sizes, and which of them have not changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import struct

@@ -7,8 +7,6 @@ Call the functions that work on a manager's files only while no manager of this 
 in a thread, since they block. Changes are durable on return.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from datetime import datetime
@@ -148,7 +146,7 @@ async def backup(
     *,
     author: pb.Author,
     now: Callable[[], datetime],
-) -> AsyncGenerator[pb.BackupResponse, None]:
+) -> AsyncGenerator[pb.BackupResponse]:
     """Yields a backup of everything that was committed before the call, as of one raft index.
 
     The backup is first recorded in the audit log. Without a leader it is not recorded, and holds this

@@ -3,8 +3,6 @@
 Offline, like `state.check`. Nothing is deleted: the files as they were stay in the state directory.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shlex
@@ -118,7 +116,7 @@ def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callab
 @contextmanager
 def _repairing(
     directory: Path, unlock_key: Callable[[], str]
-) -> Generator[tuple[StateDir, Membership, KeyRing, Path], None, None]:
+) -> Generator[tuple[StateDir, Membership, KeyRing, Path]]:
     """Yields a stopped manager's state directory, membership and keys, and a temporary path for new files."""
     with closing(stopped_state(directory)) as state:
         membership = state.membership()

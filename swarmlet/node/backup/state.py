@@ -1,7 +1,5 @@
 """A manager's state as a backup holds it, for `system backup` and for scheduled backups."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Prepares the dashboard of this daemon: its certificate, and the host names that it accepts."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Serves Docker's own clients: at a socket beside the daemon's own, and over TCP if configured."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Final

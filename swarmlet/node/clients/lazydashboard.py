@@ -1,7 +1,5 @@
 """The daemon's dashboard, whose code is loaded only if a flag configures it or a user asks for a link."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Answers `swarmlet status` on the local socket, without loading a manager's code on any other node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from swarmlet.api import pb

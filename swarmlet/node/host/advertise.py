@@ -1,7 +1,5 @@
 """Chooses the address that this node advertises to others, and the one for the packets of containers."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket
@@ -33,7 +31,7 @@ def advertise_address(requested: str, listen_addr: str) -> str:
         try:
             host, requested_port = split_address(requested, port)
             ipaddress.ip_address(host)
-        except (InvalidArgument, ValueError):
+        except InvalidArgument, ValueError:
             return _address_of_interface(requested, port)
         if is_unspecified(host):
             raise InvalidArgument("advertise address must be a non-zero IP address")
@@ -62,7 +60,7 @@ def requested_listen_address(requested: str, config: DaemonConfig) -> str:
     try:
         host, port = split_address(requested, port)
         ipaddress.ip_address(host)
-    except (InvalidArgument, ValueError):
+    except InvalidArgument, ValueError:
         return _address_of_interface(requested, port, "listen") if requested else config.listen_addr
     return join_address(host, port)
 

@@ -4,8 +4,6 @@ The daemon's log and the node's description say which, so that tasks that need a
 scheduled here in vain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import ipaddress

@@ -3,8 +3,6 @@
 Workers have no port on their hosts, so this is the one way between all nodes that needs no firewall rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ If the engine is slow, down or broken later, the node waits for it: tasks never 
 containers to programs of the host by themselves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Serves nodes' requests for certificates on any manager, and forwards them if another manager leads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

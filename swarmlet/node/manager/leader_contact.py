@@ -4,8 +4,6 @@ The time is a file's modification time, which survives a restart. The new leader
 down while the others led, they would have recorded that, and with an outdated log it would not be elected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

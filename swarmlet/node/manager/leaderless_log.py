@@ -1,7 +1,5 @@
 """Logs why the swarm has no leader, in the words that commands get, for as long as it has none."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

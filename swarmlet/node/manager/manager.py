@@ -4,8 +4,6 @@ Made when the node is a manager, stopped when it no longer is. Everything in her
 runs on every manager except what `_lead` starts, which runs on the leader only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """How managers join and leave the raft group: the service, the caller's side, and the leader's loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
@@ -233,7 +231,7 @@ class MembershipReconciler:
                 try:
                     async with asyncio.timeout(REACHABILITY_SECONDS):
                         await watcher.next()
-                except (TimeoutError, WatchOverflow):
+                except TimeoutError, WatchOverflow:
                     continue
 
     def _write_statuses(self, transaction: Transaction) -> None:

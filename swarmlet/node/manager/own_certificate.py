@@ -4,8 +4,6 @@ Managers that were all off for long could otherwise never elect the leader that 
 manager nothing that it did not have, and the others still refuse one that was removed or demoted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """What a manager without a leader can still tell about the tasks on its own node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
@@ -28,7 +26,7 @@ class OwnLogs:
 
     async def service_logs(
         self, subject: LogSubject, options: pb.LogOptions
-    ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    ) -> AsyncGenerator[pb.ServiceLogsResponse]:
         view = self.store.view
         started = [task for task in subject.tasks(view) if task.status.state >= pb.TASK_STATE_STARTING]
         others = sorted({_name(task) for task in started if task.node_id != self.node_id})

@@ -1,7 +1,5 @@
 """Warnings on a manager before, or after, operations that the swarm may not survive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmlet.control.serving.quorum_errors import would_have_majority

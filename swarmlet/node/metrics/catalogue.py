@@ -4,8 +4,6 @@ Tests check `docs/reference/metrics.md`, the dashboards and the alert rules agai
 against what a real daemon serves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum

@@ -1,7 +1,5 @@
 """The values of a scrape as text for Prometheus, with the client library's metrics of the process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """The metrics that only managers have: raft and the store, and on the leader the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import UTC, datetime

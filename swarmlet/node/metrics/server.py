@@ -4,8 +4,6 @@ Runs only if the daemon was started with `--metrics-addr`. The answers contain n
 authentication.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -42,7 +40,7 @@ class MetricsSource(Protocol):
 
 
 @asynccontextmanager
-async def serving_metrics(address: str, daemon: MetricsSource) -> AsyncGenerator[None, None]:
+async def serving_metrics(address: str, daemon: MetricsSource) -> AsyncGenerator[None]:
     """Serves metrics at HOST:PORT during the block; does nothing for "".
 
     Raises InvalidArgument for an invalid address, FailedPrecondition when it is in use.

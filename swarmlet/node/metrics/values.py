@@ -3,8 +3,6 @@
 Every node reports about itself; `managers` has the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 Used by `daemon.run` alone: simulations and the command line have loops of their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Saves the error that ended the daemon beside its socket, for commands that find no daemon."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

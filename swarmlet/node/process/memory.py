@@ -3,8 +3,6 @@
 `benchmarks.worker_memory` measures the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 from collections.abc import Callable

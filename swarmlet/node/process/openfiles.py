@@ -1,7 +1,5 @@
 """Raises the limit of open files: many systems allow only 1,024 by default."""
 
-from __future__ import annotations
-
 import resource
 
 OPEN_FILES = 65536

@@ -1,7 +1,5 @@
 """Follows the swarm's autolock settings on a manager; the `KeyStore` has the keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ With a certificate that is not valid, a node cannot make new connections. A mana
 nodes ask over the session that they still have, or else with a proof at the port for joins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
@@ -293,7 +291,7 @@ async def _call_renew(connection: grpc.aio.Channel, csr: bytes) -> pb.RenewCerti
         return await ca_pb2_grpc.CertificatesStub(connection).Renew(request, timeout=CALL_TIMEOUT_SECONDS)
     except grpc.aio.AioRpcError as error:
         raise from_code(error.code(), error.details() or "") from error
-    except (grpc.aio.UsageError, asyncio.CancelledError):
+    except grpc.aio.UsageError, asyncio.CancelledError:
         # A session closes its channel when it ends.
         raise_if_cancelled()
         raise Unavailable("the connection to the manager was closed") from None

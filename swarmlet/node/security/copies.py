@@ -4,8 +4,6 @@ A copy stays out of the swarm also when the original is off, since its data is o
 the leader (`manager.dispatcher.copies`), or as a manager before it takes part: it may be its own leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path
@@ -33,7 +31,7 @@ async def answers_at(dial: Dialer, node_id: str, address: str, seconds: float) -
     try:
         async with asyncio.timeout(seconds):
             transport = await dial(node_id, address, asyncio.Protocol)
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
     transport.close()
     return True

@@ -4,8 +4,6 @@ Judged by this manager's state, which may be outdated: a caller newer than that 
 refused. `transport.authorization` refuses and ends calls; `PeerGuard` filters what managers send to raft.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

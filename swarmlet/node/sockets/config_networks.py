@@ -1,7 +1,5 @@
 """The local socket's calls for configuration-only networks. They need an engine, but no swarm."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

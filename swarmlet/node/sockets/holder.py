@@ -9,8 +9,6 @@ Daemons of later releases talk to this socket holder: it sends one message with 
 end of that connection as the end of the daemon.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ There are two: one for the host, and one for tasks that mount the engine's socke
 directory that only the daemon's user can enter, because it has the owner and mode of the engine's socket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """The daemon's sockets for local clients: for its own user, and the members of one group."""
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import os

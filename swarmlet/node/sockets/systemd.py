@@ -1,7 +1,5 @@
 """systemd's protocols with the daemon: readiness, sd_notify(3), and passed sockets, sd_listen_fds(3)."""
 
-from __future__ import annotations
-
 import os
 import socket
 from itertools import zip_longest

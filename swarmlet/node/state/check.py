@@ -4,8 +4,6 @@ Offline: the directory's lock is held meanwhile. Each finding is one line for th
 user: "ok", "note" (worth knowing, no damage) or "error".
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ raft.damaged-TIME/  the same, with its keys, as `system repair` found them; only
 worker/        the agent's tasks
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -10,8 +10,6 @@ Used by the daemon at its start, by `state.keystore` while the manager runs, and
 an error, a log or a repr.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -98,7 +96,7 @@ class ManagerKeys:
             ring = _parse_ring(json.loads(opened))
         except SealBroken:
             raise unlockkey.InvalidUnlockKey(_OLD_KEY_ADVICE) from None
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except KeyError, TypeError, ValueError, AttributeError:
             raise Damaged(path, "is damaged") from None
         return cls(path, node_id, ring, unlock_key=unlock_key, cluster_version=version)
 
@@ -170,7 +168,7 @@ def _read(path: Path) -> dict[str, Any]:
         raise Damaged(path, "is missing") from None
     except OSError as error:
         raise Damaged(path, f"cannot be read: {error.strerror}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Damaged(path, "is damaged") from None
 
 

@@ -8,8 +8,6 @@ The keystore's calls block, and may come from several threads. Every step is dur
 after a crash at any moment `open` still works.
 """
 
-from __future__ import annotations
-
 import threading
 
 import structlog

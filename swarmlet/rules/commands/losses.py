@@ -1,7 +1,5 @@
 """How the losses of a change are shown, and which of them stop a command. `manager.preview` finds them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Notices: findings of a command that need the user's attention."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -3,8 +3,6 @@
 Commands, control and the list of problems use them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Which data the backups of services cover, and which they do not. For commands, pages and the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import PurePosixPath
 

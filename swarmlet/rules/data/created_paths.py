@@ -4,8 +4,6 @@ Under Compose such a path is on the only host. Here it may be on some nodes, and
 serve an empty folder.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable, Sequence
 

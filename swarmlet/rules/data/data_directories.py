@@ -3,8 +3,6 @@
 Only `data_directory` is certain enough to keep a server from running. `database_mounts` includes guesses.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Recognizes the servers of databases by their commands and images. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator, Sequence

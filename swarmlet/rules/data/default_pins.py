@@ -4,8 +4,6 @@ Docker's stack files do not expect claims, so such a *default pin* holds only se
 that have made no choice. It is not stored in the spec, and so applies to every client and earlier revision.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.rules.data.data_directories import data_directory, database_mounts
 from swarmlet.rules.data.database_programs import runs_server

@@ -3,8 +3,6 @@
 `status` and `compose up` both ask `find_split`, so that they agree.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 That an inventory lacks a name means that the node lacks the volume only if the inventory `is_complete`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

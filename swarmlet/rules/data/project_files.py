@@ -5,8 +5,6 @@ writable folder also has a volume, into which the node unpacks the archive with 
 file likewise has a volume, which holds only that file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Backups, restores, the recovery of a swarm, warnings and advice all read this list, so that they agree.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Defines the volumes and host paths in which a task may keep data on its node's disk. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Which of a task's volumes exist on one node only, and their names. Pure."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Collection, Iterable, Mapping

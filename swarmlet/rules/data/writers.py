@@ -16,8 +16,6 @@ The rows are decided by `second_writer_refusal`, `Program.excludes_replica`, `wh
 are intended, and nothing is refused or delayed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from copy import deepcopy

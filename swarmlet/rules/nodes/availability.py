@@ -1,7 +1,5 @@
 """Which tasks a drained or paused node still runs."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.taskstate import BACKUP_SERVICE
 

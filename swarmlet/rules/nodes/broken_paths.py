@@ -1,7 +1,5 @@
 """Combines the nodes' reports of broken network paths, for the scheduler and the problem list."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

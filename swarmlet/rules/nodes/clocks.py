@@ -1,7 +1,5 @@
 """Message texts about clocks, and about managers that refuse each other's certificates. Pure."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Final
 

@@ -7,8 +7,6 @@ and label names are case-sensitive. An attribute that a node lacks never satisfi
 by a label without a value, not by a node without the label. A renamed node also has its former hostnames.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Messages about a copy, which is a cloned server that uses a node's identity. See `Node.copies`."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 REPORT_SECONDS = 10.0

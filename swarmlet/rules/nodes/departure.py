@@ -1,7 +1,5 @@
 """Why a node is unavailable: it announced a departure (`NodeDescription.departure`), or missed heartbeats."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from swarmlet.api import pb

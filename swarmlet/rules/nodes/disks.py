@@ -1,7 +1,5 @@
 """How full a node's disk is, whether it can be written, and the settings of the image cleanup."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 

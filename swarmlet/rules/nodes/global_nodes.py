@@ -3,8 +3,6 @@
 The orchestrator acts on this. Previews, waiting commands and `status` read it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

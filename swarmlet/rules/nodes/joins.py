@@ -5,8 +5,6 @@ daemon has started in the swarm, and the agent then connects. So a node whose ag
 belong to no host.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.rules.nodes.departure import down_cause
 

@@ -1,7 +1,5 @@
 """When a node's memory is nearly full, and the errors of tasks that the kernel has killed for lack of it."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

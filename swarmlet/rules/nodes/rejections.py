@@ -4,8 +4,6 @@ The ended tasks are the only record of these rejections. The scheduler avoids th
 the tasks, and the leader does not count a rejection against the service while another node is left to try.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 

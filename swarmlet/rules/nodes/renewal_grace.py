@@ -4,8 +4,6 @@
 it.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from swarmlet.api import pb

@@ -4,8 +4,6 @@ Slots are counted, not tasks: `placement.slot_nodes` says to which node each bel
 A *place* is a node, or a group of nodes with the same values for the service's first placement preferences.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterable, Mapping, Sequence
 

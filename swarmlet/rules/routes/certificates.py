@@ -1,7 +1,5 @@
 """How large a route's certificate may be, and when two are the same. Pure."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 PEM_BYTES_MAX = 64 * 1024

@@ -3,8 +3,6 @@
 These definitions are shared by the leader, which creates the service, and the agents, which configure it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmlet.api import networks, pb

@@ -1,7 +1,5 @@
 """The name of a stored route, and the port at which a task serves it. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from swarmlet.api import pb

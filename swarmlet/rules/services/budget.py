@@ -3,8 +3,6 @@
 `manager.orchestrator.budget` decides what a budget allows.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 

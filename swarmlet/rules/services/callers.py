@@ -5,8 +5,6 @@ through the service address counts, and in the mode `dnsrr` one to a task. Other
 count: scrapers of metrics make them, and no user waits for their answers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The `depends_on` settings that a service stores, for the tasks that the swarm starts by itself."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job

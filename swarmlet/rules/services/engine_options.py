@@ -1,7 +1,5 @@
 """Options of a service's containers that Docker Engines would silently ignore."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Whether the replicas of a service differ by their slots, as the members of a clustered program do."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 _SLOT = ".Task.Slot"

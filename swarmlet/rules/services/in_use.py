@@ -4,8 +4,6 @@ Such an object is *in use* while a service's spec, a task that is meant to run, 
 unfinished update needs it. The store indexes these references, and `store.in_use` answers from them.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.updatestate import UNFINISHED

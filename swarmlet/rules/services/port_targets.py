@@ -4,8 +4,6 @@ Three parties must come to the same result: the managers, which replace tasks an
 nodes, which apply it; and the command line, which waits for both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from swarmlet.api import pb

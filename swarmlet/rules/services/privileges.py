@@ -4,8 +4,6 @@ Everything that changes a service's spec checks these rules: `control` for users
 automatic rollbacks and autoscaling.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ use: published, or called by a service (`rules.services.callers`). Nothing else 
 servers, standbys and unused ports never hold a task back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 from swarmlet.api import pb

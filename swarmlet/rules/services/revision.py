@@ -4,8 +4,6 @@ gate holds that spec back (`manager.orchestrator.gate`).
 The manager, which replaces tasks, and the code that waits for an update must come to the same result.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from copy import deepcopy

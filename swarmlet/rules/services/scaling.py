@@ -1,7 +1,5 @@
 """Sets a service's number of replicas, and says how to stop a service that has no fixed number."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.modes import is_global

@@ -1,7 +1,5 @@
 """The rules for secrets that tasks also get as environment variables. Pure; no error contains a value."""
 
-from __future__ import annotations
-
 import re
 
 from swarmlet.api import pb

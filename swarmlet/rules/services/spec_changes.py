@@ -3,8 +3,6 @@
 The update state machine (`updates`) decides by the class what the change does to an update.
 """
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping, MutableSequence
 from copy import deepcopy
 from enum import Enum, auto

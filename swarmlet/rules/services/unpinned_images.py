@@ -1,7 +1,5 @@
 """Images that are named only by a tag, so that a rebuild changes no spec and replaces no task. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarmlet.api import pb

@@ -8,8 +8,6 @@ The last good revision is the one that an automatic rollback returns to. While a
 is also the previous spec, so that a user's rollback and Docker's `PreviousSpec` agree with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

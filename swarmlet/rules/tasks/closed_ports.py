@@ -1,7 +1,5 @@
 """Describes the ports at which a task accepts no connections, for agents, commands and the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Tells a slot whose tasks keep crashing from one whose tasks exit after a share of work. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarmlet.api import pb

@@ -5,8 +5,6 @@ viewers, events and webhooks, which must not see such text: it may have a passwo
 before it stores an error, whichever version the node has. A program's name stays: it is the usual cause.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from functools import cached_property, lru_cache

@@ -4,8 +4,6 @@ A service's placement changes without replacing its tasks, so the rules that a t
 obsolete. The orchestrator stores the result in the task (`manager.orchestrator.kept_tasks`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The order in which scaling down removes replicas without an identity, for the orchestrator and previews."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 
 from swarmlet.api import pb

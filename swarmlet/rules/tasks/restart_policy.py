@@ -1,7 +1,5 @@
 """The delays and limits of a restart policy, which the leader and a node without one both apply. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta

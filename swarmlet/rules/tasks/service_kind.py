@@ -4,8 +4,6 @@ An exit with 0 fails the update of a server, and is the success of a migration. 
 apart: certbot publishes port 80 and exits. So what the last good revision did decides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 

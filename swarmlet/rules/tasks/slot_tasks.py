@@ -4,8 +4,6 @@ The orchestrator acts on `SlotTasks`. Previews, waiting commands, `status` and t
 `waits` says what a task waits for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto

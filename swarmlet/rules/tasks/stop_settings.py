@@ -4,8 +4,6 @@ A newer setting applies only if it cannot cut the old program's shutdown short: 
 that was chosen for the same image and command.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 For the preview of a plan, and for the manager that tries to place the new tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count, islice

@@ -1,7 +1,5 @@
 """Explains to users why tasks do not run: the reason first, and each reason only once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """What a new task needs besides the name of its image: a registry login, and the image of a rollback."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 

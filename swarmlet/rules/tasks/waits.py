@@ -4,8 +4,6 @@ The waiting commands, `service ps`, `status` and the dashboard all show this. On
 budget is stored instead, by the orchestrator.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple

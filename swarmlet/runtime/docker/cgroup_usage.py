@@ -3,8 +3,6 @@
 That takes a fraction of a millisecond. Docker Engine 20.10 takes a second for each container.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping
@@ -31,7 +29,7 @@ def read_usage(inspected: Mapping[str, Any]) -> Usage | None:
         return (
             _read_usage_v1(groups, *traffic) if "memory" in groups else _read_usage_v2(groups[""], *traffic)
         )
-    except (OSError, LookupError, ValueError):
+    except OSError, LookupError, ValueError:
         return None
 
 

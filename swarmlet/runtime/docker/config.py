@@ -4,8 +4,6 @@ Called by the docker runtime. Pure: no engine, no files. Names, labels and defau
 swarm's, so that tools that inspect containers find what they expect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any, Final

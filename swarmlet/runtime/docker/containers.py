@@ -4,8 +4,6 @@ The state comes from the engine's events; after every reconnect each watched con
 again, so that no change is missed. Nothing is polled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Made by the docker runtime, and called by the task's machine. `Containers` knows the container's state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Frees the disk space that the containers of ended tasks hold, and finds the service that takes the most."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Each program between a task and the kernel adds its own prefix to the error that it received.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

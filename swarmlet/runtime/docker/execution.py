@@ -4,8 +4,6 @@ Called by the controllers of the docker runtime. The engine uses one connection 
 without a terminal the output comes in frames that name their stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -63,7 +61,7 @@ class Attachment:
                 self._stream = pb.LOG_STREAM_STDERR if header[0] == _STDERR else pb.LOG_STREAM_STDOUT
                 self._left_bytes = int.from_bytes(header[4:], "big")
             chunk = await self._reader.read(min(_CHUNK_BYTES, self._left_bytes or _CHUNK_BYTES))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return None
         self._left_bytes -= 0 if self.has_terminal else len(chunk)
         return (self._stream, chunk) if chunk else None

@@ -3,8 +3,6 @@
 An exit code alone does not tell: a server that the engine stops exits with 0, like a job that is done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

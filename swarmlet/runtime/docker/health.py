@@ -1,7 +1,5 @@
 """Applies `runtime.early_checks` to a container, if its engine knows start intervals."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Names the program that has a port which the engine could not publish for a task in host mode."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Reads an engine's description: its restrictions on containers, its drivers and its generic resources."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Only the `json-file` driver, the engine's default, writes without a limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -9,8 +9,6 @@ Containers are created without an adjustment, because the daemon may not go belo
 set. The kernel uses the last written values, also while the daemon is starved or stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ The control group's counter is exact, but is gone when the container ends. The e
 some are missed, and its `OOMKilled` flag stays set after the kill of any child. So both sources are used.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import time

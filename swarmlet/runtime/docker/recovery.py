@@ -7,8 +7,6 @@ Runs on nodes with overlay networks, and may reconcile at any time:
 - A task that was disconnected by hand is reconnected at its own address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

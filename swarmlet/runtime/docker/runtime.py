@@ -8,8 +8,6 @@ Secrets and configs are files on a memory-backed file system of this host, bound
 engine must run on this host, and never stores them itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
@@ -179,10 +177,10 @@ class DockerRuntime(Containers):
 
     def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         return self._check(call.check) if call.HasField("check") else self._transfers.answer(call, inputs)
 
-    async def _check(self, check: pb.MountsCheck) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    async def _check(self, check: pb.MountsCheck) -> AsyncGenerator[pb.VolumeAnswer]:
         """Yields what a deployment would find in the project's folders and the host's paths."""
         folders = await self.folders.check(check.folders)
         filled_paths = await self.inventory.paths.filled(check.paths)
@@ -190,7 +188,7 @@ class DockerRuntime(Containers):
 
     def image_call(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+    ) -> AsyncGenerator[pb.ImageAnswer]:
         return self.pushed_images.answer(call, inputs)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:

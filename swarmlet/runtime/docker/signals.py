@@ -1,7 +1,5 @@
 """Sends a task's container its stop signal once, and kills it, although requests may fail or get lost."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

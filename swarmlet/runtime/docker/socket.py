@@ -4,8 +4,6 @@ In Docker's swarm mode both are the same socket, and programs like Traefik rely 
 mount changes, not the task's spec. Blocking: a mount's source may be on a slow file system.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """Recognizes engines with Docker's API that cannot do all that tasks need: Podman, rootless and old ones."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -5,8 +5,6 @@ with it. With the limit, only the tasks run out. A fixed limit would be too low 
 the next, so the limit follows what the rest of the host uses. The kernel enforces it without the daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Resource usage of containers, disk usage of an engine, and removal of unused objects."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

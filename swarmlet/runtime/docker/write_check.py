@@ -4,8 +4,6 @@ Free space does not tell: a file system may be out of inodes or over its quota, 
 an error. The result becomes a part of the node's description, through `images.disk`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Gives each task of the process runtime a loopback address of its own."""
 
-from __future__ import annotations
-
 import hashlib
 from ipaddress import IPv4Network
 from pathlib import Path

@@ -4,8 +4,6 @@ Called by the process runtime. Supports both versions of the hierarchy; without 
 a warning once and enforces no limits.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ Called by the process runtime while it prepares a task. Options that need a cont
 here with the reason, so that users do not rely on a confinement that does not exist.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd
@@ -146,7 +144,7 @@ def stop_signal_of(task: pb.Task) -> signal.Signals:
             if text.isdecimal()
             else signal.Signals["SIG" + text.removeprefix("SIG")]
         )
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise TaskRejected(f"Invalid signal: {stop_signal(task)}") from None
 
 

@@ -4,8 +4,6 @@ Called by the process runtime. A command ends with its user's connection, and so
 that it has started. The task of `service run` has the same kind of streams, and a supervisor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -3,8 +3,6 @@
 Knows intervals, retries and states; how a probe is executed is the runtime's business (a callable).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ A file above 10 MiB loses its older half: its blocks are freed by punching a hol
 that the program writes meanwhile is lost. On file systems without holes, the file is emptied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import ctypes
@@ -95,7 +93,7 @@ class LogClock:
                 try:
                     stream, size, time = line.split()
                     _add(self._notes[int(stream)], int(size), float(time))
-                except (ValueError, KeyError):
+                except ValueError, KeyError:
                     continue  # torn by a crash
         return self._notes
 

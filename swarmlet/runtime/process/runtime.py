@@ -16,8 +16,6 @@ Programs outlive the daemon; everything that the next daemon needs is in one dir
     addresses/A.B.C.D             the id of the task that has this loopback address
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -166,12 +164,12 @@ class ProcessRuntime:
 
     def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         raise FailedPrecondition("its tasks are processes, which have no volumes")
 
     def image_call(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+    ) -> AsyncGenerator[pb.ImageAnswer]:
         raise FailedPrecondition("its tasks are processes, which have no images")
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
@@ -196,7 +194,7 @@ class ProcessRuntime:
             try:
                 values = json.loads((self.directory_of(task_id) / "task.json").read_text())
                 self._records[task_id] = TaskRecord(**values)
-            except (FileNotFoundError, ValueError, TypeError):
+            except FileNotFoundError, ValueError, TypeError:
                 return None  # not prepared, or torn by a crash: it is prepared again
         return self._records[task_id]
 

@@ -6,8 +6,6 @@ and `exit` (the exit code). So a daemon that was killed finds its tasks again, a
 learns the exit code of a program that ended meanwhile. Knows nothing of tasks or specs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

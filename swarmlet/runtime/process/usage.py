@@ -3,8 +3,6 @@
 Blocking; reads Linux's /proc.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

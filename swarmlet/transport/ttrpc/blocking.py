@@ -8,8 +8,6 @@ one is ended by closing its connection. Where connecting is expensive, as throug
 a call that has been answered leaves its connection to the next one.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import select

@@ -1,7 +1,5 @@
 """Encodes and decodes the frames of ttRPC, without sockets, and without gRPC: commands start faster."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

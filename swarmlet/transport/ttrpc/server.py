@@ -4,8 +4,6 @@ A method gets a `CallContext`, which knows what our servicers use of gRPC's. A c
 with its deadline or its connection: the method is cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -288,7 +286,7 @@ class _Upload:
         return content
 
 
-async def _deserialize_requests(upload: _Upload | None, deserialize: Any) -> AsyncGenerator[Any, None]:
+async def _deserialize_requests(upload: _Upload | None, deserialize: Any) -> AsyncGenerator[Any]:
     while upload is not None and (content := await upload.next()) is not None:
         try:
             yield deserialize(content)

@@ -4,8 +4,6 @@ Callers of `template.Template` add functions of their own: those of Docker's com
 of a config's template.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -5,8 +5,6 @@ the caller gives; no defined sub-templates. A template can only read the value t
 is given, and its work is bounded: there is no way from it to Python's attributes.
 """
 
-from __future__ import annotations
-
 import re
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Runs the real `docker` program against a lab."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A user who reaches a lab over SSH."""
 
-from __future__ import annotations
-
 import getpass
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """How the playbooks treat membership, against daemons on this machine. `tests/deploy` has real hosts."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

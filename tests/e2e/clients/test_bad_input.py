@@ -1,7 +1,5 @@
 """Wrong input and broken surroundings: a clear error, nothing half-done, the daemon alive where it can be."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

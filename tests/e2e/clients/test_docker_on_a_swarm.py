@@ -1,7 +1,5 @@
 """The real `docker` program drives a lab's swarm, as people are used to."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Commands from another computer: the system's ssh, a real sshd, and the daemons of a lab behind it."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import pty

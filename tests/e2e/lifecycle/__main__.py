@@ -3,8 +3,6 @@
 Prints the acts of each history that fails, and how often each act ran. The daemons log to standard error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Real daemons in this process, each on a loopback address of its own, and what an operator does to them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

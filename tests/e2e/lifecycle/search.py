@@ -4,8 +4,6 @@ A host stays away only if the others have a majority without it. So no command m
 all hosts are back, every node must be Ready in its role, whichever manager leads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Changes of the managers keep the quorum, and a wrong address is undone by correcting the flag."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """Autolock with real daemons: restarts, unlocking, and no secrets in files or logs."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Managers whose disks lost acknowledged writes, and joins that a crash interrupts."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

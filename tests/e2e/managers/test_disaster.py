@@ -1,7 +1,5 @@
 """Disaster recovery: a permanently lost quorum, the loss of all managers, and corrupt state."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Managers join, leave, change address and fail in a running swarm. Real daemons, in one lab."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

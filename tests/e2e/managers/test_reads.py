@@ -1,7 +1,5 @@
 """What reads show on every manager, on one that is cut off, and when the majority is gone."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

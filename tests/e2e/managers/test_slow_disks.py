@@ -1,7 +1,5 @@
 """Real managers whose syncs take long keep their leader, elect another one, and accept writes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """What `swarm init`, `join` and `update` accept takes effect, by our command line and by Docker's API."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

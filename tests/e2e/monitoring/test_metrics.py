@@ -1,7 +1,5 @@
 """What an operator sees: a real Prometheus reads a real cluster, by the files that are given to operators."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A real swarm posts its problems, without a dashboard and across a change of leader."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

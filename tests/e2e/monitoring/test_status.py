@@ -1,7 +1,5 @@
 """`swarmlet status` on the nodes of a real swarm, while its managers are lost one after the other."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

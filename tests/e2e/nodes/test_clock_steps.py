@@ -1,7 +1,5 @@
 """Real daemons whose clocks are set, or differ: durations keep their length, and messages name the clock."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

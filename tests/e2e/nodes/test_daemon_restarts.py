@@ -1,7 +1,5 @@
 """Daemons that are stopped in order: for a restart, or because their host shuts down."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

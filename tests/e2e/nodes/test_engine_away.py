@@ -1,7 +1,5 @@
 """A node whose engine is unreachable, too old, or replaced: real daemons with a mock engine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

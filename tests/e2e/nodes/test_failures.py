@@ -1,7 +1,5 @@
 """What survives when nodes lose power, daemons die, and leaders change."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmlet.lab import processes

@@ -1,7 +1,5 @@
 """A worker loads no code of managers, the dashboard or Compose until it is promoted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

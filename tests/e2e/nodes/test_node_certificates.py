@@ -1,7 +1,5 @@
 """Certificates of real daemons: the root is rotated, they are renewed, removed nodes are shut out."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

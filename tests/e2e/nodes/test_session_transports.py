@@ -1,7 +1,5 @@
 """The transport of agent sessions while a real swarm grows past 100 nodes and shrinks again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

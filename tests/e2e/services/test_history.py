@@ -1,7 +1,5 @@
 """Revisions and authors on three real managers: through a follower, a new leader, restarts and a backup."""
 
-from __future__ import annotations
-
 import getpass
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Jobs as a user runs them: to their end, by a schedule, and through the death of a leader."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.labs import Commands

@@ -1,7 +1,5 @@
 """Networks as a user types them, on three managers whose tasks are processes."""
 
-from __future__ import annotations
-
 import json
 
 from tests.e2e.labs import SLEEPER, Commands

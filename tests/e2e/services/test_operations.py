@@ -1,7 +1,5 @@
 """Exec, stats, logs and events work from any node."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections import defaultdict

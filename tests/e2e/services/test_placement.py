@@ -1,7 +1,5 @@
 """Where tasks run and how many there are, when nodes and the load come and go."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

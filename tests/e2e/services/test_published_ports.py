@@ -3,8 +3,6 @@
 The tasks are programs here, which the daemons publish.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Canaries, pre_start and one-off tasks, as users meet them: with real daemons whose tasks are processes."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Secrets through the command line: delivery, updates, and no traces on disk."""
 
-from __future__ import annotations
-
 import hashlib
 
 from tests.e2e import canary

@@ -1,7 +1,5 @@
 """Services from creation to removal, on three managers, as a user types it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

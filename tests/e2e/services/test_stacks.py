@@ -1,7 +1,5 @@
 """A stack from its first deploy to its removal, on three managers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Swarmlet runs with the oldest versions of its dependencies that pyproject.toml allows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A daemon on the state of a swarm that has newer versions."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

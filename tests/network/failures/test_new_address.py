@@ -1,7 +1,5 @@
 """A worker whose host gets another address, as with a new DHCP lease."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import urllib.request

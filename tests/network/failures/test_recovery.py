@@ -1,7 +1,5 @@
 """Networks through a host's ordinary life: one lab of two hosts for all tests, which run in file order."""
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager, suppress
 from ipaddress import IPv4Network

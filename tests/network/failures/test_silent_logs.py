@@ -1,7 +1,5 @@
 """`service logs` while a node's engine hangs, or the node is cut off, on two hosts with engines."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

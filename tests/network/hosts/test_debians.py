@@ -4,8 +4,6 @@ All other labs run the current one. This file covers Debian 12 with Engine 20.10
 `-m slow`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

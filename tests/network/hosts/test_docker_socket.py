@@ -1,7 +1,5 @@
 """Programs that mount Docker's socket, through a host's ordinary life. One lab; the tests run in order."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Swarms behind firewalls: every host drops all packets but those to the ports that were opened."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

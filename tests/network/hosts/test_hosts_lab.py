@@ -1,7 +1,5 @@
 """A lab whose nodes are hosts with engines of their own: one for all tests, which run in the file's order."""
 
-from __future__ import annotations
-
 import hashlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Hosts go from the last release's build to this one, node by node and under load."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

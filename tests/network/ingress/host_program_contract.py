@@ -1,7 +1,5 @@
 """Tests of ports that a host's programs use already, for both nftables and IPVS."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of published ports, for both nftables and IPVS."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

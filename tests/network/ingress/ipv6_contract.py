@@ -1,7 +1,5 @@
 """Tests of ports published over IPv6, for both nftables and IPVS."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

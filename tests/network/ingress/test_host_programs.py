@@ -3,8 +3,6 @@
 Asked of nftables here, and of IPVS in `tests.ipvs.test_host_programs`.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.network.ingress.backend import PortBackend

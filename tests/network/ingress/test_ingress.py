@@ -3,8 +3,6 @@
 All of it is asked of every back end: of nftables here, of IPVS in `tests.ipvs.test_ingress`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

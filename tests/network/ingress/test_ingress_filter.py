@@ -1,7 +1,5 @@
 """The rules that isolate a task on the ingress network, in nftables and in iptables."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from ipaddress import IPv4Interface

@@ -1,7 +1,5 @@
 """Published ports in the kernel: repaired, taken over by a successor, and removed."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Iterator

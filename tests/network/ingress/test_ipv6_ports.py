@@ -2,8 +2,6 @@
 `tests.ipvs.test_ipv6_ports`. Node one publishes, in this process; `red` listens on both families, `green` on
 IPv4 only."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress

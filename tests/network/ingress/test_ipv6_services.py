@@ -1,7 +1,5 @@
 """Ports of real services over IPv6, on hosts with engines: one lab for all tests, which run in file order."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 from collections.abc import Iterator

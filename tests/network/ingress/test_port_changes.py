@@ -1,7 +1,5 @@
 """Published ports change under load, and diagnose finds one that is missing in the kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The host's firewall and the ports that the daemon passes on, with real packets: DOCKER-USER, and relays."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

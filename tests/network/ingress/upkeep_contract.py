@@ -1,7 +1,5 @@
 """Tests of reapplying and taking over published ports, for both nftables and IPVS."""
 
-from __future__ import annotations
-
 import subprocess
 from ipaddress import IPv4Network
 from socket import IPPROTO_TCP, SOCK_DGRAM, create_connection, socket

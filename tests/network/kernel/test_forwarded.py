@@ -1,7 +1,5 @@
 """When a container on a node with IPVS gets rules for what it forwards. `balancing` has what they do."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from unittest.mock import Mock

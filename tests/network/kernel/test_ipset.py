@@ -1,7 +1,5 @@
 """Kernel ipsets of addresses and ports, and rules that match on them."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network

@@ -1,7 +1,5 @@
 """The rules beside IPVS, in whichever variant of iptables this machine has; no IPVS is needed for them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A standalone container that keeps one socket for DNS follows `network connect` and `disconnect`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """The nftables balancer: what every balancer must do, and repairing what somebody else broke."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, ip_address

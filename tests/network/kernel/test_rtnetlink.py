@@ -1,7 +1,5 @@
 """Batched rtnetlink changes succeed or fail one by one, and reads return the kernel's state."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """Incremental changes to an nftables table give the same result as a full rewrite."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv4Interface

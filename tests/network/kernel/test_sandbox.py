@@ -1,7 +1,5 @@
 """The daemon's DNS sockets, rules and handles in a container's network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Which changes in a namespace lead to a check, and that nothing else does."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """What both load balancers promise about a series of endpoint tables, and about a new container."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Fixtures for overlays between two hosts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Two nodes with an overlay, and senders that wrap datagrams for one of its containers in VXLAN."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Overlay tests that also run on a kernel with VLAN filtering."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_interface
 

@@ -1,7 +1,5 @@
 """A lab with a manager and a worker on one overlay."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A lab with services on an overlay across hosts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import docker

@@ -3,8 +3,6 @@
 One lab of two hosts for all tests, which run in file order.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

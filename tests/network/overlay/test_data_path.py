@@ -1,7 +1,5 @@
 """Three hosts that WireGuard joins, one of them behind a NAT. The tests share them, and run in file order."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import select

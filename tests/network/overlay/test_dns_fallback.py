@@ -1,7 +1,5 @@
 """The DNS fallback, which resolves names for containers while their node's daemon is down."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -66,7 +64,7 @@ def resolve(name: str) -> list[str] | None:
         try:
             asking.send(DNSRecord.question(name).pack())
             response = DNSRecord.parse(asking.recv(4096))
-        except (ConnectionRefusedError, TimeoutError):
+        except ConnectionRefusedError, TimeoutError:
             return None
     assert response.header.rcode == RCODE.NOERROR
     return [str(record.rdata) for record in response.rr]

@@ -1,7 +1,5 @@
 """Encrypted overlays on a kernel that may lack ESP: the reason is reported, and nothing is sent."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """Only nodes put frames into an overlay, and the filter harms no working set-up. With real packets."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import AsyncIterator
 from functools import partial

@@ -1,7 +1,5 @@
 """What tasks must not reach, with real packets between two hosts: one lab for all tests, in file order."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess
@@ -87,7 +85,7 @@ class IsolationLab:
             try:
                 asking.send(DNSRecord.question(name).pack())
                 return DNSRecord.parse(asking.recv(4096)).header.rcode
-            except (ConnectionRefusedError, TimeoutError):
+            except ConnectionRefusedError, TimeoutError:
                 return None
 
 

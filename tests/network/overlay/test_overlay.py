@@ -1,7 +1,5 @@
 """Overlays with real packets: connectivity, MTU, attachments and syncs."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

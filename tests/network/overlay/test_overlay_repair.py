@@ -1,7 +1,5 @@
 """Overlays are repaired after other programs have changed their kernel state."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """Services on an overlay across hosts, with real packets: one lab for all tests, which run in file order."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

@@ -94,7 +94,7 @@ def _advance(client, payload, probe, event, outcomes):
         if answer := client.recv(100):
             # The manager's ports reply with an alert of TLS.
             outcomes[probe] = HANDSHAKE if answer[0] == 21 else answer.decode(errors="replace")
-    except (ConnectionResetError, BrokenPipeError):
+    except ConnectionResetError, BrokenPipeError:
         outcomes[probe] = HANDSHAKE
     except OSError:
         pass

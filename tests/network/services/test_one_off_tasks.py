@@ -1,7 +1,5 @@
 """One-off tasks, pre_start and canaries in containers, on two hosts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

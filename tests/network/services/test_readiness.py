@@ -1,7 +1,5 @@
 """Containers without a health check get connections only while they accept them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Releases of an application with a config, a migration and a PostgreSQL whose password it shares."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 SWARMLET_TEST_RESTART_SECONDS=20 makes the restarts longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 After each test all faults are healed, and neither `invariants` nor `final_checks` may report anything.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

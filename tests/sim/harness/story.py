@@ -1,7 +1,5 @@
 """The decorator that makes a test of a story: a coroutine that acts in a simulated swarm."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """Histories of data that must pass, and faults of the product that their checks must notice."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

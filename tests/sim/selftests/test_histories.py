@@ -1,7 +1,5 @@
 """Each property of a history fails for a product that lacks it, and a failure can be shrunk and replayed."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

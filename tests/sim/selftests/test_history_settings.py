@@ -1,7 +1,5 @@
 """The search over histories varies each field of a service's spec that the orchestrator reads."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

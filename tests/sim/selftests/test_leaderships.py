@@ -1,7 +1,5 @@
 """The checker reports two leaders of one term, and a deposed leader that does not step down."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

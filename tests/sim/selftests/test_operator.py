@@ -1,7 +1,5 @@
 """Each check of the simulated operator fails for a product with the fault that it is meant to find."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The linearizability checker accepts valid histories and rejects invalid ones."""
 
-from __future__ import annotations
-
 from tests.sim.harness.checks.registers import Response, Use, is_linearizable
 
 

@@ -1,7 +1,5 @@
 """Random schedules from fixed seeds, and what the search must do. `tools/search.sh` plays fresh ones."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Simultaneous commands that must pass, what the search covers, and faults that it must notice."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

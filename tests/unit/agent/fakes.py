@@ -1,7 +1,5 @@
 """A manager and a link in memory, for tests of the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -101,7 +99,7 @@ class FakeManager:
                 self._received.notify_all()
 
     @asynccontextmanager
-    async def _open(self) -> AsyncGenerator[_Session, None]:
+    async def _open(self) -> AsyncGenerator[_Session]:
         async with self._received:
             self.attempts += 1
             self._received.notify_all()
@@ -188,7 +186,7 @@ def make_agent(
 
 
 @asynccontextmanager
-async def running(agent: Agent) -> AsyncGenerator[asyncio.Task[None], None]:
+async def running(agent: Agent) -> AsyncGenerator[asyncio.Task[None]]:
     """Runs the agent inside the block and stops it, as a daemon does, at its end."""
     task = asyncio.create_task(agent.run())
     try:
@@ -205,7 +203,7 @@ async def an_agent(
     state_dir: Path,
     network: ServiceProxy | None = None,
     **options: Any,
-) -> AsyncGenerator[Agent, None]:
+) -> AsyncGenerator[Agent]:
     """A running agent; `options` as for `make_agent`."""
     agent = make_agent(link, runtime, state_dir, network=network, **options)
     async with running(agent):

@@ -1,7 +1,5 @@
 """The agent with a simulated runtime and a manager in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import timedelta

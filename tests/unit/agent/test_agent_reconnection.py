@@ -1,7 +1,5 @@
 """A reconnecting agent sends digests of its table, and retains the parts marked as kept."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Secrets and configs on a node: there for the task that needs them, and gone with it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How the agent streams logs: the end-of-history marker, batch limits, and a hung engine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The agent resends task statuses until a manager confirms them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.agent.reporter import UPDATES_MAX, Reporter

@@ -1,7 +1,5 @@
 """The agent's saved copy of the endpoint table."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The agent's task files, including those that a power loss damaged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A node's resource usage over the last hour, and its sum over all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Random messages of any type, drawn along their descriptors."""
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from google.protobuf.descriptor import FieldDescriptor

@@ -1,7 +1,5 @@
 """Documents as Docker's API writes them (v1.41 and later) are read and written back key for key."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

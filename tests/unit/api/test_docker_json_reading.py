@@ -1,7 +1,5 @@
 """Parsing Docker's JSON: errors name the field, and input that Docker tolerates is accepted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Nothing is lost between a message and Docker's JSON, whatever the message holds."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

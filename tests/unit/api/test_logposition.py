@@ -1,7 +1,5 @@
 """Resuming a log stream without losing or repeating lines."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The addresses of IPv6 subnets that standalone containers get, beside those that the cluster gives."""
 
-from __future__ import annotations
-
 from ipaddress import IPv6Network
 
 import pytest

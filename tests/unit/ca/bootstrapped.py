@@ -1,7 +1,5 @@
 """A bootstrap server on loopback, and its certificate issuer."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable

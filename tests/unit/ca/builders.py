@@ -1,7 +1,5 @@
 """A cluster's CA and identities of its nodes, in one line each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Valid and invalid root CAs of the kinds that users supply."""
 
-from __future__ import annotations
-
 import hashlib
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """A real gRPC server on loopback with mutual TLS, whose methods echo authorized requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Validation of a root CA that the user supplies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from unittest import mock

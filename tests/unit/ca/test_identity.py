@@ -1,7 +1,5 @@
 """A node's identity: its parts belong together, and its file survives crashes."""
 
-from __future__ import annotations
-
 import os
 import random
 import stat

@@ -1,7 +1,5 @@
 """What a node certificate says, and which requests are signed."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from datetime import UTC, datetime, timedelta

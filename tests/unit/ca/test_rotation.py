@@ -1,7 +1,5 @@
 """From one root to another: who accepts whom at every step, over real TLS connections."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

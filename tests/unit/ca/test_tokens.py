@@ -1,7 +1,5 @@
 """Join tokens have Docker's format, and errors never show their secret."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

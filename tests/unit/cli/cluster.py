@@ -1,7 +1,5 @@
 """A daemon with the real Control and an in-memory store. Its services get running tasks at once."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tests.unit.cli.fixtures import cluster, daemon, objects, servers
 
 __all__ = ["cluster", "daemon", "objects", "servers"]

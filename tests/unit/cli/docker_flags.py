@@ -1,7 +1,5 @@
 """Sample command lines that cover the flags of `docker service create`."""
 
-from __future__ import annotations
-
 OBJECTS = {"networks": ["back", "front", "middle"], "secrets": ["key", "other"], "configs": ["conf", "other"]}
 
 

@@ -1,7 +1,5 @@
 """A daemon in memory: Control and LocalSwarm on a unix socket, with scripted watches and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator, Sequence

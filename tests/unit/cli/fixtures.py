@@ -1,7 +1,5 @@
 """Fixtures for tests that run the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

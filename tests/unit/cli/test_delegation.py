@@ -1,7 +1,5 @@
 """Commands that the client delegates to the daemon, and those that it runs itself."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -206,7 +204,7 @@ from swarmlet.cli.main import main
 main()
 """
 MAY_BE_IMPORTED = (
-    "__future__ _socket swarmlet swarmlet.cli swarmlet.cli.delegation swarmlet.cli.main "
+    "_socket swarmlet swarmlet.cli swarmlet.cli.delegation swarmlet.cli.main "
     "swarmlet.client swarmlet.client.contexts"
 )
 

@@ -1,7 +1,5 @@
 """Feeds watch events to a `Convergence` as a waiting command does, without a daemon."""
 
-from __future__ import annotations
-
 import io
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Consistent and --stale reads, and how long a command waits for a majority."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

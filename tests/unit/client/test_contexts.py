@@ -1,7 +1,5 @@
 """Contexts, the choice of a daemon, and what may be given as a host."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Users' text cannot control the terminal, or pass for lines that a command prints."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

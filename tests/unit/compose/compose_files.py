@@ -3,8 +3,6 @@
 Files that a text names come from a dictionary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from textwrap import dedent

@@ -1,7 +1,5 @@
 """Conversion of Compose settings that depend on several parts of a file."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The export of running stacks as Compose files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmlet.api import pb

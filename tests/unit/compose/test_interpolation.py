@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.compose.interpolation import MissingVariable, Variables, substitute

@@ -1,7 +1,5 @@
 """The output of `stack config` is an equivalent Compose file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

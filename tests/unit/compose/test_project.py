@@ -1,7 +1,5 @@
 """Compose files completed and merged; mistakes told with file, line and path."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.compose.yaml_loader import ComposeError

@@ -1,7 +1,5 @@
 """YAML as Docker's client understands it, and where its mistakes are."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.compose.yaml_loader import ComposeError, parse

@@ -1,7 +1,5 @@
 """Makes changes as a named user and reads their audit records."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.control.audit import AuthoredControl
 from tests.builders import a_cluster, a_node, a_service, a_task

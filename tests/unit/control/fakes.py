@@ -1,7 +1,5 @@
 """The control API on a real store, with fake consensus and agents, and builders for its requests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
@@ -104,7 +102,7 @@ class FakeLogs:
 
     async def service_logs(
         self, subject: LogSubject, options: pb.LogOptions
-    ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    ) -> AsyncGenerator[pb.ServiceLogsResponse]:
         self.asked.append(subject)
         try:
             for text in (b"first", b"second"):
@@ -122,7 +120,7 @@ class FakeReports:
 
     async def network_reports(
         self, network_ids: tuple[str, ...], service_id: str
-    ) -> AsyncGenerator[pb.NodeNetworkReport, None]:
+    ) -> AsyncGenerator[pb.NodeNetworkReport]:
         self.asked.append((network_ids, service_id))
         for report in self.reports:
             yield report
@@ -147,7 +145,7 @@ class FakeAgents:
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         *,
         seconds: float = 0,
-    ) -> AsyncGenerator[pb.AgentAnswer, None]:
+    ) -> AsyncGenerator[pb.AgentAnswer]:
         self.asked.append((node_id, request))
         if node_id not in self.answers:
             raise Unavailable("it is not available")

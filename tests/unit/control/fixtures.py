@@ -1,7 +1,5 @@
 """A certificate authority on its own store, for tests of joining and renewal."""
 
-from __future__ import annotations
-
 import random
 
 from swarmlet.admission import CHECKS

@@ -1,7 +1,5 @@
 """A manager's forwarding control API, with in-process stubs for the other managers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Requests to many nodes at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The audit log: which changes it records, their authors, and the secrets that it omits."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A manager confirms its leadership before it calls agents, since it may have been deposed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 import pytest
@@ -31,7 +29,7 @@ async def a_command() -> AsyncIterator[pb.ExecRequest]:
     ids=["logs", "diagnosis", "command", "stats", "disk usage", "prune"],
 )
 async def test_no_node_is_queried_before_the_leadership_is_confirmed(
-    ask: Callable[[ControlFixture], AsyncGenerator[object, None]],
+    ask: Callable[[ControlFixture], AsyncGenerator[object]],
 ) -> None:
     web = a_service("web", id="w")
     fixture = make_fixture(web, a_node("one", id="n"), a_task(web, node_id="n"))

@@ -1,7 +1,5 @@
 """When a command that waits for a service reports convergence, a failure or a timeout."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

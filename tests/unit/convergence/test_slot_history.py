@@ -1,7 +1,5 @@
 """What a waiting command concludes from the ends of a slot's tasks, whatever the clock of their node says."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Serves the dashboard with the real Control and an in-memory store, and calls it as a browser does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -127,7 +125,7 @@ class Torrent:
 
     LINES = 1_000
 
-    async def service_logs(self, *_: object) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    async def service_logs(self, *_: object) -> AsyncGenerator[pb.ServiceLogsResponse]:
         due = time.monotonic()
         for batch in range(1, self.batches + 1):
             lines = [pb.LogLine(task_id="t", data=b"x" * self.letters) for _ in range(self.LINES)]

@@ -1,7 +1,5 @@
 """The dashboard's actions make the same changes as the command line."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

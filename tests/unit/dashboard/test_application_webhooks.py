@@ -1,7 +1,5 @@
 """Webhooks that trigger a check of a followed image."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 

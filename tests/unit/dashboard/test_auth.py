@@ -1,7 +1,5 @@
 """The dashboard's login, origin checks and roles."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncGenerator
@@ -153,7 +151,7 @@ async def test_logging_out_closes_an_open_shell(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(shell, "_CHECK_SECONDS", 0.05)
     has_ended = asyncio.Event()
 
-    async def exec(_: object) -> AsyncGenerator[pb.ExecOutput, None]:
+    async def exec(_: object) -> AsyncGenerator[pb.ExecOutput]:
         try:
             yield pb.ExecOutput(stdout=b"$ ")
             await asyncio.sleep(60)

@@ -1,7 +1,5 @@
 """Log downloads and other details from the dashboard."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 

@@ -1,7 +1,5 @@
 """Handoff tokens, with which a session continues on another manager when its own is lost."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An action applies to what its user saw and confirmed, or to nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Where the dashboard is served, with which certificate, and the links to it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import socket

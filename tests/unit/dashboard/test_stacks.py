@@ -1,7 +1,5 @@
 """A stack that is edited as a file, whatever it was deployed with."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

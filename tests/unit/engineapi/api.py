@@ -1,7 +1,5 @@
 """Serves the Engine API with the real Control and an in-memory store."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

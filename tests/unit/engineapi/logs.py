@@ -1,7 +1,5 @@
 """A scripted log source, and functions that read and decode log responses."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncGenerator
@@ -21,7 +19,7 @@ class ScriptedLogs:
 
     async def service_logs(
         self, subject: LogSubject, options: pb.LogOptions
-    ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    ) -> AsyncGenerator[pb.ServiceLogsResponse]:
         try:
             for response in self._responses:
                 yield response

@@ -1,7 +1,5 @@
 """A sample service for the Engine API, and its stored form."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from tests.unit.engineapi.api import Api
 

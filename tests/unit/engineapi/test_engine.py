@@ -1,7 +1,5 @@
 """Requests that are proxied to the node's engine, or merge its data with the swarm's."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

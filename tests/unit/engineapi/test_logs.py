@@ -1,7 +1,5 @@
 """Log streams of the Engine API: frames, details, ends and readers who vanish."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A spec that a client reads, changes and sends back differs only in what the client has changed."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

@@ -1,7 +1,5 @@
 """The socket for Docker's clients: where it is, who may open it, and that it is served."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Docker's clients in the audit log: by the socket's user or their certificate, also for `docker exec`."""
 
-from __future__ import annotations
-
 import getpass
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Services through the Engine API, as Docker's clients make and change them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """A node enters and leaves swarms as Docker's clients ask for it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What the progress display of Docker's client is shown, and when."""
 
-from __future__ import annotations
-
 import json
 import time
 

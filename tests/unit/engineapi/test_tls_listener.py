@@ -1,7 +1,5 @@
 """Docker's clients over TCP: with certificates, and with connections of which one half is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

@@ -1,7 +1,5 @@
 """Certificates and requests of Docker clients that connect over TLS."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the installer and the daemon say of engines that they cannot fully use."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

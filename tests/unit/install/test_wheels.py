@@ -1,7 +1,5 @@
 """Wheels that are made from what is installed here."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import metadata

@@ -1,7 +1,5 @@
 """Processes on addresses of a lab that talk to each other."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

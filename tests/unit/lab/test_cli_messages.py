@@ -1,7 +1,5 @@
 """The hints and errors that lab commands print."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from types import SimpleNamespace

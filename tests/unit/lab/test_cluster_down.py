@@ -1,7 +1,5 @@
 """`lab down` and what a lab has outside its directory: the tasks' secrets, and the packet filter's rules."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

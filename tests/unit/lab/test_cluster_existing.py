@@ -1,7 +1,5 @@
 """Commands on a lab that exists, after its shell, its directory's spelling or its nodes have changed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """How a lab determines its leader and chooses a manager."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

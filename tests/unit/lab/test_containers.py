@@ -1,7 +1,5 @@
 """What the lab does to the containers of its nodes."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

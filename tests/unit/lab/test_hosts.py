@@ -1,7 +1,5 @@
 """The parts of hosts that need neither root nor namespaces: their plan, their images, what is missing."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import http.server

@@ -1,7 +1,5 @@
 """A lab's nodes and addresses, and which entries of its directory it owns."""
 
-from __future__ import annotations
-
 import json
 import socket
 from ipaddress import IPv4Address, IPv4Network

@@ -1,7 +1,5 @@
 """How the load generator sends requests and counts successes and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Cuts drop real packets of real processes, and healing lets them pass again."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

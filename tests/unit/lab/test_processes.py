@@ -1,7 +1,5 @@
 """Finding, freezing and ending real processes by their marker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

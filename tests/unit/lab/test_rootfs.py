@@ -1,7 +1,5 @@
 """What a root file system for hosts must have, and what is said where it has not."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

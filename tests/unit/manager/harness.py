@@ -5,8 +5,6 @@ No event loop: everything the controllers await is ready at once. After every co
 the invariants that hold for any cluster are checked.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import random
 from collections.abc import Callable, Coroutine, Iterable

@@ -4,8 +4,6 @@ A cell is a cause, the service's order and budget, the fate of the successors, a
 With a second cause, the fate begins with that one. `violations` calls none of the product's rules.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import NamedTuple
 from unittest import mock

@@ -1,7 +1,5 @@
 """Builders, conditions and checks for tests of whole updates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tasks that wait for a node, and one run of the scheduler."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

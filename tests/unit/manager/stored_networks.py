@@ -1,7 +1,5 @@
 """Networks in a store, and services on them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from swarmlet.api import pb

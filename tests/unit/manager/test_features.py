@@ -1,7 +1,5 @@
 """Feature levels: managers of different versions use a feature only once all of them support it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """The loop that runs controllers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable

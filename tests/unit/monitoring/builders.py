@@ -1,7 +1,5 @@
 """Builds ended and pending tasks, and reads the problems that they cause."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from swarmlet.api import pb

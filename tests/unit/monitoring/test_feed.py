@@ -1,7 +1,5 @@
 """The feed for dashboard tabs: a snapshot, then changes, with no queue for slow readers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -266,7 +264,7 @@ async def test_a_log_may_end_while_its_tab_is_being_closed() -> None:
     ended = asyncio.Event()
 
     class Log:
-        async def service_logs(self, *_: object) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+        async def service_logs(self, *_: object) -> AsyncGenerator[pb.ServiceLogsResponse]:
             yield pb.ServiceLogsResponse(lines=[pb.LogLine(data=b"a line")])
             await ended.wait()
 

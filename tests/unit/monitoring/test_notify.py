@@ -1,7 +1,5 @@
 """Problems are posted once, to a real HTTP server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

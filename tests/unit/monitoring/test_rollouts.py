@@ -1,7 +1,5 @@
 """The progress of a rolling update as the dashboard shows it."""
 
-from __future__ import annotations
-
 import json
 from copy import deepcopy
 

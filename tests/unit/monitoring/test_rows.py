@@ -1,7 +1,5 @@
 """What the rows of the dashboard say about a service."""
 
-from __future__ import annotations
-
 from swarmlet.monitoring.rows import service_row
 from tests.builders import a_service
 

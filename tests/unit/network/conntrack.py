@@ -1,7 +1,5 @@
 """A fake conntrack table, for tests of which UDP flows are deleted."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from ipaddress import ip_address

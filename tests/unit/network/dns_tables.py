@@ -1,7 +1,5 @@
 """A sample name table for the DNS tests."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable

@@ -1,7 +1,5 @@
 """Builders of endpoint tables, and of the desired state that follows from them."""
 
-from __future__ import annotations
-
 from swarmlet.api import networks, pb
 from swarmlet.network.desired_overlays import OverlayReader
 from swarmlet.network.desired_state import DesiredState, Reader

@@ -1,7 +1,5 @@
 """A real `KernelDataplane` on fake overlays, ports and sandboxes, which a test can make fail."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Small real servers and clients on loopback, for tests of the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct
@@ -99,7 +97,7 @@ async def get(port: int, method: str = "GET", host: str = HOST) -> bytes:
 
 
 @asynccontextmanager
-async def connected(port: int) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter], None]:
+async def connected(port: int) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     reader, writer = await asyncio.open_connection(HOST, port)
     try:
         yield reader, writer

@@ -1,7 +1,5 @@
 """The record of attached containers on disk."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The data plane's traffic counters, diagnostics, data path and path probes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Address

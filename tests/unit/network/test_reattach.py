@@ -1,7 +1,5 @@
 """A new interface for a container that has lost its own, in a namespace of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """How endpoint tables and repairs are applied to the kernel, including after kernel errors."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import errno

@@ -1,7 +1,5 @@
 """What one container's namespace gets, what it keeps when the table changes, and how it is let go."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

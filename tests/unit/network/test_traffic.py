@@ -1,7 +1,5 @@
 """Traffic totals of published ports survive resets of the kernel's counters."""
 
-from __future__ import annotations
-
 from swarmlet.network.traffic import Traffic, TrafficCount
 
 

@@ -1,7 +1,5 @@
 """Calls of a node's containers are added up by service and network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Daemons in the test's own process, each at a loopback address of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

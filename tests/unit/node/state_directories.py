@@ -1,7 +1,5 @@
 """Builders of a stopped manager's state directory."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from datetime import UTC, datetime

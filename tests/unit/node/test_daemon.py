@@ -1,7 +1,5 @@
 """A daemon that fails leaves its reason for commands to read."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import AsyncMock

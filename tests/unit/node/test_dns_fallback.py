@@ -1,7 +1,5 @@
 """How a daemon hands DNS over to its DNS fallback."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import resource

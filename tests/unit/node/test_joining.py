@@ -1,7 +1,5 @@
 """What a joining node records of the manager's response."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """A node's life cycle: failures, runtime changes, and cancelled init, join and leave requests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """What the daemon writes to its log."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

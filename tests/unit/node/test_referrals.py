@@ -1,7 +1,5 @@
 """A member that was off while the managers were replaced comes back, and nobody else does."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

@@ -1,7 +1,5 @@
 """Promotions that fail, and what a forced new cluster leaves, with real daemons."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that becomes a manager, or stops being one."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

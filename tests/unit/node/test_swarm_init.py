@@ -1,7 +1,5 @@
 """What a new swarm has when `swarm init` returns."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from datetime import timedelta

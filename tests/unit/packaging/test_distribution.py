@@ -1,7 +1,5 @@
 """The source distribution and the wheel are built from the checkout, and work."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

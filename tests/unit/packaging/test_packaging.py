@@ -1,7 +1,5 @@
 """Checks the systemd units, man pages and completions with the tools that read them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The playbooks with options of Ansible's command line: settings as texts, and a limit."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

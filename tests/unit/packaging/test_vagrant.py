@@ -1,7 +1,5 @@
 """Which box the Vagrantfile takes, and the box that it makes. tests/vagrant boots that."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

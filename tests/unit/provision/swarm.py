@@ -1,7 +1,5 @@
 """Three managers and a worker with the real Control, and fake hosts in place of ssh."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet import version

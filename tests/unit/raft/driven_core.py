@@ -6,8 +6,6 @@ Unless a test says otherwise, the members are ann, bob and cat, and the time is 
 Names are longer than a letter, and numbers above 256, so that equal ones are different objects, as in use.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from types import SimpleNamespace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The Raft node of manager n2 on a clock that the test moves. The test plays the other managers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The released formats of a manager's files, built without the code that reads and writes them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

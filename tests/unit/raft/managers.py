@@ -1,7 +1,5 @@
 """Raft groups with real files, threads and loopback TCP, connected through relays and without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -111,7 +109,7 @@ class Relay:
                 self.passed += data
                 writer.write(data)
                 await writer.drain()
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             return
         finally:
             writer.close()

@@ -1,7 +1,5 @@
 """Raft nodes on a directory, without other managers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Mapping

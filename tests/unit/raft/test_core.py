@@ -1,7 +1,5 @@
 """What one manager's protocol does, message by message."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A manager's files together: opened, salvaged and replayed."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from types import SimpleNamespace

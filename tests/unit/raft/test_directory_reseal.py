@@ -1,7 +1,5 @@
 """Re-encrypting the journal and the snapshot with a new key loses nothing, even in a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

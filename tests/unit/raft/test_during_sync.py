@@ -1,7 +1,5 @@
 """The messages that a manager handles during a disk sync, and the handover by a leader with a slow disk."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 

@@ -1,7 +1,5 @@
 """When a manager asks for votes, which votes it counts, and how the leadership is handed over."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 

@@ -1,7 +1,5 @@
 """Detecting a lost leader: early if it closes the connection, otherwise after the election timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

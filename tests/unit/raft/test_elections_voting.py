@@ -1,7 +1,5 @@
 """Whom a manager gives its vote or its pre-vote, and when it believes that it was removed."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

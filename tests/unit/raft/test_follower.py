@@ -1,7 +1,5 @@
 """What a follower does with a leader's entries, and how committed entries are applied."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

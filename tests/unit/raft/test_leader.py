@@ -1,7 +1,5 @@
 """What a leader accepts, sends and commits, and whom it counts as answering."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

@@ -1,7 +1,5 @@
 """When followers hear that an entry is committed: with the next entries, or a moment later."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """How a leader sends its snapshot to a follower far behind, and how that receives and installs it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

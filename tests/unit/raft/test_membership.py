@@ -1,7 +1,5 @@
 """How a leader adds and removes managers, when it refuses to, and how long it tries."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition, NotLeader, Unavailable, UnknownOutcome

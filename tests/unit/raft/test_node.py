@@ -1,7 +1,5 @@
 """One manager on real files: what it does when its disk, its state or its thread fails."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """When snapshots are taken and the journal is shortened, and what the protocol is told of it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """When a node runs its rounds, what its callers are told, and how long they wait."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from unittest import mock

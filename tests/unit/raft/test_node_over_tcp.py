@@ -1,7 +1,5 @@
 """Three managers over real TCP and real files: joins, breaks, restarts, and what is on wire and disk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle

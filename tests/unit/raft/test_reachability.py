@@ -1,7 +1,5 @@
 """Whom a manager takes for unreachable, and since when."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

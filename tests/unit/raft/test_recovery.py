@@ -1,7 +1,5 @@
 """Forcing a new group from one manager's files keeps all entries, and is atomic under crashes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """After a forced new cluster, managers of the old generation cannot disturb the new group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Snapshot files: whole or not at all, sealed, and damage is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A snapshot byte by byte, between managers and on disk."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -1,7 +1,5 @@
 """Sending and receiving snapshots in the background. An incomplete one is never installed or kept."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """A manager's Raft state: startup from disk, members and peers, election timeouts, and compaction."""
 
-from __future__ import annotations
-
 import runpy
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """What importing PySyncObj does to the rest of the process: nothing."""
 
-from __future__ import annotations
-
 import socket
 
 import swarmlet.raft.core  # noqa: F401 - for what it does

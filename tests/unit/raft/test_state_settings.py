@@ -1,7 +1,5 @@
 """How a cluster's spec changes a manager's settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.admission import CHECKS

@@ -1,7 +1,5 @@
 """The transport between managers: ordered delivery at most once, reconnects, and bounded queues."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

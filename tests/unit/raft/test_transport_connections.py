@@ -1,7 +1,5 @@
 """Both ends of a connection between managers, without a network and on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from types import SimpleNamespace

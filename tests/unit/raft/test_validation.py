@@ -1,7 +1,5 @@
 """Validation of incoming Raft messages, on both sides of each limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The write-ahead log keeps synced data, refuses corruption, and truncates a torn tail."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

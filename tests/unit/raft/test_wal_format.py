@@ -1,7 +1,5 @@
 """The journal's file byte by byte, and what each call of a journal does to it."""
 
-from __future__ import annotations
-
 import os
 import struct
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The watermark distinguishes lost synced data from a torn write at the end of the journal."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The thread for blocking calls: in order, with their errors, and finished before it stops."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

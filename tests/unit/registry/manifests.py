@@ -1,7 +1,5 @@
 """A sample manifest list and digest."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 

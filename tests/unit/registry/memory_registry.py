@@ -1,7 +1,5 @@
 """A fake registry with scripted responses, and a CA for its certificate."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Callable, Iterator

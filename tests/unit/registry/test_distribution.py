@@ -1,7 +1,5 @@
 """Image lookups at a fake registry with token authentication, and at faulty registries."""
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

@@ -1,7 +1,5 @@
 """Checks of followed tags, at a registry in memory."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

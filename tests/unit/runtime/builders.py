@@ -1,7 +1,5 @@
 """Tasks and resources for the tests of the runtimes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Fixtures for process runtimes, a fake tmpfs, and fake kernel files."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

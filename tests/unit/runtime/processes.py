@@ -1,7 +1,5 @@
 """Starts and inspects tasks of the process runtime."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmlet.api import pb

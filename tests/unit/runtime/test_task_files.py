@@ -1,7 +1,5 @@
 """What a task finds in a templated secret or config, and what stays of it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -5,8 +5,6 @@ directory has the stacks as NUMBER-NAME.yml. The files that one refers to are in
 variables in vars.env.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

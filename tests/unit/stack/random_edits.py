@@ -1,7 +1,5 @@
 """Random edits of a Compose file, as people make them."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

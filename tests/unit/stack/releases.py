@@ -1,7 +1,5 @@
 """A stack whose image, config and secret have versions, and a swarm that records what tasks get."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """A swarm with the real Control, all of the leader's controllers, and fake agents."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A deployment changes each service once: image, configs and secrets together, after its gates."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A preview says what deploying does."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Service lookups and copies for the store's tests."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.store.store import Store
 

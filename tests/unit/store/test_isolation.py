@@ -1,7 +1,5 @@
 """Transactions act as if they had run in turn, whatever they read, and wait only for what concerns them."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 

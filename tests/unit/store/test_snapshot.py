@@ -1,7 +1,5 @@
 """Store snapshots are complete, consistent and deterministic, and a restore is atomic."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@ third is restored from snapshots in between, and a watcher copies the leader fro
 what it is told. The model is a dict.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The store keeps unknown fields, and refuses snapshots of a higher feature level."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Writers that race and operations that are repeated: no update is lost, none is done twice."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

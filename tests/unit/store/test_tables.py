@@ -1,7 +1,5 @@
 """Looking objects up."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import kind_of, slot_key

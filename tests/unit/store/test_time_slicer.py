@@ -1,7 +1,5 @@
 """Long computations leave the event loop to others in between."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Transactions are atomic, check versions and names, and never modify a stored object in place."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Batches pack units of changes into transactions of limited size, and never split a unit."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

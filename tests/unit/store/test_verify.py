@@ -1,7 +1,5 @@
 """The slow check of the tables finds what a defect would leave behind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A watcher gets all changes that match its filter in order, or raises WatchOverflow."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

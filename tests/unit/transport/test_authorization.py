@@ -1,7 +1,5 @@
 """Who may call what between nodes, over real TLS connections on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pkgutil

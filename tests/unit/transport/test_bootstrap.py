@@ -1,7 +1,5 @@
 """What the bootstrap port withstands: garbage, floods, guesses, old TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Joining over real TLS: what a joiner gets, whom it believes, and who never sees its token."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

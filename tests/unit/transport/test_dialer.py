@@ -1,7 +1,5 @@
 """Who may connect for raft on the port where nodes join, over real TLS on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

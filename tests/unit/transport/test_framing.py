@@ -1,7 +1,5 @@
 """Length-prefixed messages are reassembled however the stream is split."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

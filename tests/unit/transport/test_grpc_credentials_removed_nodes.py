@@ -1,7 +1,5 @@
 """Open calls of every kind end as soon as their node is removed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

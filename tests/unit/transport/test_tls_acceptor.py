@@ -1,7 +1,5 @@
 """The accept loop under bursts of connections and after errors."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

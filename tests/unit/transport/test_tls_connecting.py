@@ -1,7 +1,5 @@
 """Which of a manager's addresses is connected to, and what is said if none answers."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """No connection between nodes is made with a TLS version before 1.3."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """ttRPC: callers against the server, over a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import queue
@@ -102,7 +100,7 @@ def _same(payload: bytes) -> bytes:
 
 
 @asynccontextmanager
-async def serving(socket: Path) -> AsyncGenerator[Methods, None]:
+async def serving(socket: Path) -> AsyncGenerator[Methods]:
     methods, server = Methods(), Server()
     server.add_registered_method_handlers("test.Service", handlers(methods))
     await server.listen(socket)
@@ -115,7 +113,7 @@ async def serving(socket: Path) -> AsyncGenerator[Methods, None]:
 
 
 @asynccontextmanager
-async def a_channel(socket: Path) -> AsyncGenerator[Channel, None]:
+async def a_channel(socket: Path) -> AsyncGenerator[Channel]:
     channel = Channel(socket)
     try:
         yield channel

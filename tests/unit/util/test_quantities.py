@@ -1,7 +1,5 @@
 """Points in time as users name them, and sizes as they read them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Cancellation and errors in `TaskSet`, `run_to_completion` and `first_of`."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

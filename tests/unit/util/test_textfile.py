@@ -1,7 +1,5 @@
 """Text files in the encodings and with the line ends that people's editors give them."""
 
-from __future__ import annotations
-
 import codecs
 
 import pytest

@@ -4,8 +4,6 @@ A server that deploys with `git pull` never goes back by accident. Here any chec
 colleague who has not pulled would undo the others' work.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from swarmlet.api.errors import SwarmletError

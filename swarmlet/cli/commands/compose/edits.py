@@ -4,8 +4,6 @@ They work without the files and their variables. But where there are files, such
 or says in one line that they differ.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Flags that several commands of `compose` have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`swarmlet compose`: deploy, show and remove the Compose project of a folder."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """Keeps an override file that exists only in this checkout from opening ports on the servers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

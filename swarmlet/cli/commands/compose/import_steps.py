@@ -1,7 +1,5 @@
 """The steps of `compose import`: reads the project, and copies its data with `migration.compose`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

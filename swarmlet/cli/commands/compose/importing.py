@@ -1,7 +1,5 @@
 """`swarmlet compose import`: its flags. `import_steps` has its steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

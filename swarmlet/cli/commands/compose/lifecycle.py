@@ -1,7 +1,5 @@
 """`compose stop`, `start`, `restart`, `pull` and `down`: work on the services as they are deployed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress

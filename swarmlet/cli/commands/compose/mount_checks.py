@@ -1,7 +1,5 @@
 """Asks the nodes what a deployment would find in the project's folders and paths, before any change."""
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

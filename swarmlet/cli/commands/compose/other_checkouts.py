@@ -1,7 +1,5 @@
 """Detects that a new project, named after its folder, is already deployed under another name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Asks the user whether each untracked mounted path holds project files or data."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds and reads the project that the flags of `compose`, the environment and the current folder select."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """`compose run`: a one-off task of a service as the project's files define it. The service is unchanged."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout, suppress

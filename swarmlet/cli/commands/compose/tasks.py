@@ -1,7 +1,5 @@
 """`compose exec`, `run` and `cp`: what `service exec` and `run` do, with Compose's names and defaults."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

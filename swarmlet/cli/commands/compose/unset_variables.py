@@ -5,8 +5,6 @@ production's passwords by empty texts. So each deployment records which variable
 not set now is lost to a service if giving it a value would change anything about that service.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence

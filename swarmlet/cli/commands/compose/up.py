@@ -1,7 +1,5 @@
 """`compose up`: translates the project into a stack, and deploys that."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace

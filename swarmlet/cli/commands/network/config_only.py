@@ -1,7 +1,5 @@
 """Configuration-only networks in commands: they belong to the node's engine, not to the swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 

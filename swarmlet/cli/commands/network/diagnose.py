@@ -1,7 +1,5 @@
 """What `network diagnose` prints: a line per finding, or everything as JSON."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

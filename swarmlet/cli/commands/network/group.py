@@ -1,7 +1,5 @@
 """`swarmlet network`: create, list, inspect, diagnose and remove the networks of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any

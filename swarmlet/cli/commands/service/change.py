@@ -1,7 +1,5 @@
 """`swarmlet service create|update|scale|rollback`: create and change services, and wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial

@@ -1,7 +1,5 @@
 """`service exec`, `run` and `attach`: this terminal, connected to a command in a task anywhere."""
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

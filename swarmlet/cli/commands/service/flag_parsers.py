@@ -5,8 +5,6 @@ raises ValueError with Docker's wording. Names of networks, secrets and configs 
 as they are: `client.requests` and control put ids in their place.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

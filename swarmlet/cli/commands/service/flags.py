@@ -4,8 +4,6 @@
 value None, or () when it may be repeated, so that "changed" needs no other mark.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

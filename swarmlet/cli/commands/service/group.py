@@ -1,7 +1,5 @@
 """`swarmlet service`: list, inspect and remove services, and their logs; `service.change` changes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`swarmlet service history`: the last revisions of a service."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """`swarmlet service hook`: secret URLs that make the leader check a service's image at once."""
 
-from __future__ import annotations
-
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Group

@@ -1,7 +1,5 @@
 """`service logs` and `stack logs`: the lines of tasks, each with the task and node it comes from."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 Their syntax is that of `docker run`. `control` decides whether the cluster allows them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 Standard output has only the names of the services, for scripts. A terminal shows the moves instead.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

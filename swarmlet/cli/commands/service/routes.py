@@ -1,7 +1,5 @@
 """The flags --route, --route-add and --route-rm, and the trusted proxies of `swarm update`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import deepcopy
 

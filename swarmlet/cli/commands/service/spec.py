@@ -4,8 +4,6 @@
 cluster's defaults or resolves names: control does.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

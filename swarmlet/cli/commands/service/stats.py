@@ -1,7 +1,5 @@
 """`service stats`: what tasks use, from all nodes in one table."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

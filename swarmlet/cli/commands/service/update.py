@@ -4,8 +4,6 @@ Works on the spec as read from the cluster; lists are kept sorted where Docker s
 an update without changes does not replace tasks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`stack deploy` in a terminal: gives `swarmlet.stack` the daemon's socket, and shows its progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`swarmlet stack`: deploy, list, show and remove what a Compose file describes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """`swarmlet stack history`: the deployments that `stack rollback` can undo."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.cli.commands.service.history import created_columns
 from swarmlet.cli.images.resolve import LocalNames

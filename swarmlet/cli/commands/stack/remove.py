@@ -1,7 +1,5 @@
 """Removes a stack's objects, each when nothing uses it any more."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet

@@ -4,8 +4,6 @@ A node cannot tell a rollback from a deployment that adds the files again. So it
 task had removed or renamed before the project dropped them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

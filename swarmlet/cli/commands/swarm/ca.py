@@ -4,8 +4,6 @@ Also reads the files of a root that the user brings. A key is only given by the 
 user of the machine can read command lines.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import time

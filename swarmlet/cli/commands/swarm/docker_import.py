@@ -3,8 +3,6 @@
 For `swarmlet swarm import FILE`. Nothing here talks to an engine.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

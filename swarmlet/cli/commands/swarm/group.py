@@ -1,7 +1,5 @@
 """`swarmlet swarm`: make a cluster, join one, leave it, and manage its tokens."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

@@ -3,8 +3,6 @@
 An unlock key is typed or piped, never an argument: every user of the machine can read command lines.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ hosts, and a claim for a node that is gone is a volume to restore. So a second r
 never replaces data that services have written since.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`swarmlet swarm restore` and `resume`: from a backup repository and new servers to running services."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

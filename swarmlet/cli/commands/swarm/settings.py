@@ -1,7 +1,5 @@
 """`swarmlet swarm update`, and the flags that it shares with `swarm init`."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Disk usage on every node: `system df`, `system prune` and `network prune`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`system events`: streams the swarm's events in Docker's format."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`swarmlet system`: information about this daemon, and backup, restore and checks of its state."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import sys

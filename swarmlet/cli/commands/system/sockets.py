@@ -1,7 +1,5 @@
 """`swarmlet system sockets`: what socket units do under systemd, for init scripts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

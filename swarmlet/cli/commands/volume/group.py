@@ -1,7 +1,5 @@
 """`swarmlet volume`: the local volumes of all nodes, and the claims that keep tasks with them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime

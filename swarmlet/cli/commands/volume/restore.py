@@ -1,7 +1,5 @@
 """`swarmlet volume restore`: replaces a volume's data by that of a backup."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, suppress
@@ -27,7 +25,7 @@ from swarmlet.util.quantities import parse_moment
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
 
-    Responses = Generator[pb.RestoreVolumeResponse, None, None]
+    Responses = Generator[pb.RestoreVolumeResponse]
 
 POLL_SECONDS = 0.25
 SETTLE_SECONDS = 1.0

@@ -1,7 +1,5 @@
 """`swarmlet volume export`, `import` and `move`: a volume's data, through any manager."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Writes and reads the archive of a mounted file or folder. `rules.data.project_files` describes it."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

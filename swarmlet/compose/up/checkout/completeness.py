@@ -4,8 +4,6 @@ A server that deploys with `git pull` keeps its submodules and its files of Git 
 job has neither, and would remove the deployed files, or replace them by pointers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

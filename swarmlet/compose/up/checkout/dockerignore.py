@@ -1,7 +1,5 @@
 """Says which paths a `.dockerignore` keeps out of a build's context."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache

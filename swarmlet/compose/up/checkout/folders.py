@@ -1,7 +1,5 @@
 """Lists and inspects the files and folders of a project that services mount."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Read-only git queries about the files and commits of a project's checkout."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Finds a project as Compose does: its files, its folder, its variables and its name."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Merges the files of a project by Compose's rules, and selects its services."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 All keys are kept, so that `compose config` shows them; `support` says which of them a swarm supports.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Hashable

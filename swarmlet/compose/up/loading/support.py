@@ -1,7 +1,5 @@
 """The keys of the Compose specification that a swarm ignores, or refuses with a reason."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ A YAML library would reformat the whole file. So text is inserted at the positio
 and the result is parsed again as a check.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -35,7 +33,7 @@ def amended(data: bytes, lists: Lists) -> bytes | None:
             text = _with_entries(text, key, entries)
         result = mark + webencodings.encode(text, encoding)
         before, after = (parse(decode(version, ""), "").content for version in (data, result))
-    except (ComposeError, ValueError, yaml.YAMLError):
+    except ComposeError, ValueError, yaml.YAMLError:
         return None
     section = before.get(EXTENSION) or {}
     expected = {key: [*(section.get(key) or ()), *entries] for key, entries in lists.items()}

@@ -4,8 +4,6 @@ The lists of names are frozen, since any name misclassifies some project. The gu
 `files` and `data` entries, and keep scripts working that deploy without such entries.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

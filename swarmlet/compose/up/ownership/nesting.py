@@ -4,8 +4,6 @@ The subfolder has a volume, and each of those services gets a mount of it. Where
 service, or files that a program has in use, the two stay apart, and a notice says how to join them.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

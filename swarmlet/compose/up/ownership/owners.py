@@ -4,8 +4,6 @@ A plain path in a list gets a mount of its own: a copy for each task, or a volum
 changes no mount. It decides about the files that git does not track, and that no task has written.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Set
 from enum import Enum

@@ -4,8 +4,6 @@ They say what the guesses do, so that adding them replaces no task. The exceptio
 the checkout has files that look like the project's: there the entry has those sent.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 A decision holds for all services, and for later deployments: what is deployed outranks the checkout.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

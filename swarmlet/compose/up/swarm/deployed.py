@@ -1,7 +1,5 @@
 """What the swarm knows of a project's mounts from earlier deployments. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field

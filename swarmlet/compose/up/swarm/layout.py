@@ -1,7 +1,5 @@
 """Which services of the swarm have which volumes, and on which nodes these are. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath

@@ -10,8 +10,6 @@ another computer, which has untracked files of its own. So each file has one of 
 `retention` decides about the deployed files that this checkout does not send, and `changes` tells the user.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence, Set

@@ -7,8 +7,6 @@ Times can err both ways. A fresh copy of old content counts as newer, so every r
 earlier version that is unpacked on purpose counts as older, so `touch` and `files` override the rule.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Such a file goes into the next archive too. So it is also there for new replicas, and after a failover.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Set
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ modification. `contents` applies the same rule to the files of a folder.
 Only versions that were sent are compared here. What a task has written is protected on its node.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

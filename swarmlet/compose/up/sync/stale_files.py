@@ -1,7 +1,5 @@
 """Notices about project files that a node has not updated or removed as deployed. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence, Set
 
 from swarmlet.api import pb

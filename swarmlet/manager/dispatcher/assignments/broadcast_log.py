@@ -4,8 +4,6 @@ Used for the endpoint table and the nodes' addresses. The results are parts of a
 serialised parts that are joined are one message.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable

@@ -1,7 +1,5 @@
 """The parts of objects that the dispatcher compares, to see which agents a change concerns."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from swarmlet.api import pb, taskstate

@@ -6,8 +6,6 @@ computed again. `refresh` returns the tasks that have left the table, because th
 many nodes are sent is serialised once, see `assignments.broadcast_log`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from enum import IntEnum

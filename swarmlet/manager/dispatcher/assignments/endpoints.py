@@ -1,7 +1,5 @@
 """Computes a service's entry in the endpoint table from the stored objects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from swarmlet.api import networks, pb, taskstate

@@ -4,8 +4,6 @@ Each session has one `NetworkAssignments`. Changes that are broadcast to all nod
 table and `NodeAddresses`; a session only remembers up to which revision its agent was sent them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The nodes' addresses: where their overlays' packets go, and where their packets may come from."""
 
-from __future__ import annotations
-
 from swarmlet.api import networks, pb
 from swarmlet.manager.dispatcher.assignments.broadcast_log import BroadcastLog, part
 

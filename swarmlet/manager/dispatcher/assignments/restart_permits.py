@@ -4,8 +4,6 @@ A node cannot tell a swarm without a leader from its own isolation, in which its
 task is permitted only if it does no harm beside one. `agent.restarts_in_place` applies the permit.
 """
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_periodic
 from swarmlet.placement.overlap import guarded_share, why_once

@@ -1,7 +1,5 @@
 """The extension point at which features add what their tasks need to the assignments of a node."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from swarmlet.api import pb

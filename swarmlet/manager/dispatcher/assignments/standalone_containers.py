@@ -5,8 +5,6 @@ node's standalone containers count only if their addresses are in the node's own
 can take over an address of another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import networks, pb

@@ -5,8 +5,6 @@ agent that does not read stays in memory. So large messages are written in piece
 Queued parts are not copied, so sessions can share them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -1,7 +1,5 @@
 """An agent's session as an asynchronous generator of messages, for gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 
@@ -24,7 +22,7 @@ async def hold_session(
     peer_address: str,
     incoming: AsyncIterator[pb.AgentMessage],
     relay: Relay | None = None,
-) -> AsyncGenerator[pb.ManagerMessage, None]:
+) -> AsyncGenerator[pb.ManagerMessage]:
     """Serves one agent's stream until the agent leaves, the node has a newer session, or leadership ends.
 
     Parameters and errors are those of `Dispatcher.open`. With `relay`, a follower serves an agent that cannot

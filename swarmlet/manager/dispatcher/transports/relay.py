@@ -5,8 +5,6 @@ connections: a message for a thousand agents, and their responses, cross the lin
 heartbeats are acknowledged here. A small swarm relays only for agents that cannot reach the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine, Iterable, Sequence

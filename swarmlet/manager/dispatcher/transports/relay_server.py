@@ -4,8 +4,6 @@ The dispatcher treats them like direct sessions. A message has an optional head 
 many agents may share. A tail that many agents are sent at the same time crosses the link only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

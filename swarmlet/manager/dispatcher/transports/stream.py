@@ -5,8 +5,6 @@ thousand nodes. Certificates and messages are the same as with gRPC. `dispatcher
 transport.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The remedies that refusals print. `tests/sim/stories/data/test_remedies.py` carries each of them out."""
 
-from __future__ import annotations
-
 import shlex
 from itertools import count
 

@@ -7,8 +7,6 @@ present volume more recently than the other one, because the change then goes ba
 also a loss if nobody has imported, claimed or written the other volume, whose data may be unrelated.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ name of a volume, a data folder or the project's folder is noticed at the next `
 return to a name whose data has been copied elsewhere since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from google.protobuf.timestamp_pb2 import Timestamp

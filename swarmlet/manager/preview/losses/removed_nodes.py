@@ -1,7 +1,5 @@
 """The data that leaves the swarm with a node, apart from what `comparison` finds for each service."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import pb

@@ -3,8 +3,6 @@
 The services of a volume always meet on its node. For a path, only the trial tells whether they do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmlet.api import pb

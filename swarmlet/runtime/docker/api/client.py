@@ -3,8 +3,6 @@
 Blocking: the runtime calls it in threads (see `api.engine`), the lab directly.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ passes through, and earlier by code that checks whether this host has an engine.
 through the `docker` package: see `api.engine`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import grp
 import json
@@ -167,7 +165,7 @@ def message_of(body: bytes) -> str:
     """The message in the engine's JSON for an error, or the whole text if it is not such JSON."""
     try:
         return str(json.loads(body)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return body.decode(errors="replace").strip()
 
 
@@ -246,7 +244,7 @@ def _permission_advice(url: str) -> str:
     path = socket_path(url)
     try:
         group = grp.getgrgid(path.stat().st_gid).gr_name if path is not None else ""
-    except (OSError, KeyError):
+    except OSError, KeyError:
         group = ""
     if group in ("", "root"):
         return "run the swarmlet daemon as root"

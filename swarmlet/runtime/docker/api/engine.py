@@ -3,8 +3,6 @@
 Called by the docker runtime only. Knows containers and errors of the engine; knows nothing of tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -185,7 +183,7 @@ class Engine:
                 async with asyncio.timeout(1.0):
                     await self._has_events.wait()
 
-    async def events(self, filters: Mapping[str, list[str]]) -> AsyncGenerator[Json | None, None]:
+    async def events(self, filters: Mapping[str, list[str]]) -> AsyncGenerator[Json | None]:
         """Yields None once connected, then the events that pass the filters, until the engine stops."""
         async with self._stream("/events", {"filters": json.dumps(filters)}) as response:
             yield None
@@ -268,7 +266,7 @@ class Engine:
             self._pulls, LONG_CALL_TIMEOUT_SECONDS, lambda api: pull_image(api, image, config, progressed)
         )
 
-    async def save(self, image: str) -> AsyncGenerator[bytes, None]:
+    async def save(self, image: str) -> AsyncGenerator[bytes]:
         """Yields the image's archive, as `docker save` writes it."""
         async with self._stream("/images/get", {"names": image}) as response:
             try:
@@ -287,15 +285,13 @@ class Engine:
                 lines.append(message.get("stream", "").strip())
         return lines
 
-    async def logs(
-        self, container: str, options: pb.LogOptions, *, tty: bool
-    ) -> AsyncGenerator[LogRecord, None]:
+    async def logs(self, container: str, options: pb.LogOptions, *, tty: bool) -> AsyncGenerator[LogRecord]:
         """Yields the container's log lines, with the engine's timestamps.
 
         The log also ends, without an error, when the connection breaks.
         """
 
-        async def read(requested: pb.LogOptions) -> AsyncGenerator[LogRecord, None]:
+        async def read(requested: pb.LogOptions) -> AsyncGenerator[LogRecord]:
             async with self._stream(f"/containers/{container}/logs", _log_parameters(requested)) as response:
                 records = terminal_records if tty else framed_records
                 try:

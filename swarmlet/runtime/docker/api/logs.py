@@ -4,8 +4,6 @@ Called by `api.engine`. An engine cuts long lines into parts of 16 KiB, each wit
 here they are joined again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import re

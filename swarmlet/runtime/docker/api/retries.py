@@ -1,7 +1,5 @@
 """Retries of idempotent requests to the engine. An error of a request says nothing about a container."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -7,8 +7,6 @@ ones, largest first, and then those that hold a removable image.
 The leader decides on pushed images, since it knows where their other copies are.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping

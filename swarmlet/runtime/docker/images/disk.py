@@ -1,7 +1,5 @@
 """The free space on an engine's disk: measured often, reported to the managers seldom."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Identifies the build of an image across nodes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 

@@ -5,8 +5,6 @@ manager's digest identifies the configuration, and that the layers. The engine g
 end, written here, and only if all of them have come.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -3,8 +3,6 @@
 Kept in one file, so that the cleanup needs no manager. If the file is lost, no image counts as pulled.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ whatever the engine's `data-root` says. The engine's API does not report it, so 
 command line and configuration.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ only if the engine lacks it. A tag may have moved, so it is always pulled, as Do
 that fails or stalls, the engine's local copy is used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -4,8 +4,6 @@ A node never asks for an image. The leader sees which tasks wait on a node that 
 sends either the image or the reason why it cannot: `manager/images/replicator.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -96,7 +94,7 @@ class PushedImages:
 
     async def answer(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+    ) -> AsyncGenerator[pb.ImageAnswer]:
         """Carries out an image operation, and yields its responses. Raises SwarmletError."""
         match call.WhichOneof("operation"):
             case "inspect":

@@ -4,8 +4,6 @@ A network of the swarm with `config_from` takes its subnets and options from the
 node. They are copied: the engine's own `ConfigFrom` refuses the labels by which we know our networks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any

@@ -5,8 +5,6 @@ that needs it, and removed with the last. Overlay networks use the driver that t
 provides to its engine, with addresses from the cluster. Knows nothing of how packets travel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections import defaultdict

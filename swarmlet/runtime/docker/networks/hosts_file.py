@@ -5,8 +5,6 @@ leaves out the ingress network: services reach each other on their own networks 
 others the address that they find under their hostname.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -5,8 +5,6 @@ join for as long as the node knows that network, and gets their addresses from t
 engine also provides the containers' names.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

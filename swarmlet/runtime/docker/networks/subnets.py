@@ -1,7 +1,5 @@
 """The subnets that this host and its engine use. The swarm's networks must not overlap them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

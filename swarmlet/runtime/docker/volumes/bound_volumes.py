@@ -5,8 +5,6 @@ data is copied into a folder inside it, and only then are its entries exchanged.
 step, so that a repetition never takes a half-exchanged folder for the former data.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 The engine creates a missing volume with a container, but uses an existing one whatever its options are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import posixpath
 import re

@@ -4,8 +4,6 @@ The engine fills an empty volume with the image's files, and so gives it the ima
 neither. A data folder gets only the owner and mode, since nobody can prepare it on the node by hand.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

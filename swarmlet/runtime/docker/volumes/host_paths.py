@@ -1,7 +1,5 @@
 """Finds out which paths of this host have files, so that no task creates an empty one on another node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable, Sequence

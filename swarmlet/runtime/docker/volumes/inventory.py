@@ -3,8 +3,6 @@
 Listed apart from the rest of the description: a volume plugin that hangs holds up the engine's list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -3,8 +3,6 @@
 Only the tables are read, never the mounted paths: a file server that is down would block that.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The data is copied to a folder beside the path, and renamed once it is verified.
 a copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

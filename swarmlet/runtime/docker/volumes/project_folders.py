@@ -4,8 +4,6 @@ A folder has the files of the newest deployment among the tasks that run on it. 
 start-first update fails, the old one gets its files back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import posixpath

@@ -4,8 +4,6 @@ An import fills a volume without a name and renames its directory at the end, so
 never has only a part of the data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil
@@ -53,7 +51,7 @@ class Transfers:
 
     async def answer(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         """Carries out a volume operation, and yields its responses. Raises SwarmletError."""
         if self._calls >= archives.TRANSFERS_MAX:
             raise Unavailable(f"{archives.TRANSFERS_MAX} volumes are being copied already: try again later")
@@ -116,7 +114,7 @@ class Transfers:
             )
         return facts
 
-    async def _export(self, call: pb.VolumeCall) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    async def _export(self, call: pb.VolumeCall) -> AsyncGenerator[pb.VolumeAnswer]:
         """Streams the volume as a tar archive. A move requires no writers, and ends with a checksum."""
         directory = _directory(await self._require_volume(call.name))
         writers = ", ".join(map(_container_name, await writers_of(self._engine, call.name)))
@@ -142,7 +140,7 @@ class Transfers:
 
     async def _receive(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         """Unpacks an archive into a staging volume, and publishes it. A move first awaits `commit`."""
         await self._check_is_new(call)
         # Like an anonymous volume, which no list of the swarm shows.

@@ -5,8 +5,6 @@ mount covers. A record beside the data says whose it is. It is written before th
 time also tells the task's files from those that the engine has copied from the image.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import posixpath

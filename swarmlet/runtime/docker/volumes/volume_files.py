@@ -4,8 +4,6 @@ The engine has a directory for each volume, with the data in `_data`. Other file
 containers, outlive the daemon's state, and are removed with the volume. The functions that use them block.
 """
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime
 from pathlib import Path
@@ -56,7 +54,7 @@ def read_mark(volume: Json) -> pb.VolumeMark | None:
         return None
     try:
         mark = json_format.Parse(text, pb.VolumeMark(), ignore_unknown_fields=True)
-    except (json_format.ParseError, ValueError):
+    except json_format.ParseError, ValueError:
         mark = pb.VolumeMark(id="unreadable")
     mark.name = volume["Name"]
     return mark
@@ -83,7 +81,7 @@ def read_record(volume: Json) -> tuple[pb.UnnamedVolume | None, int]:
         record = json_format.Parse(path.read_bytes(), pb.UnnamedVolume(), ignore_unknown_fields=True)
         record.name = volume["Name"]
         return record, path.stat().st_ctime_ns
-    except (OSError, ValueError, json_format.ParseError):
+    except OSError, ValueError, json_format.ParseError:
         return None, 0
 
 

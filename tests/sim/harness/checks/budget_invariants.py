@@ -1,7 +1,5 @@
 """What `--max-unavailable` promises, judged at every stop by code that shares nothing with the product's."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """What a bad release may cost. Judged by images and tasks alone; shares no code with the product."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from swarmlet.api import pb

@@ -6,8 +6,6 @@
 4. After status 0 the new release serves, and after a rollback the old one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager

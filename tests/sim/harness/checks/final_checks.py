@@ -3,8 +3,6 @@
 Each check yields a message for each deviation. Callers poll `differences` until it is empty or they time out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import deepcopy
 

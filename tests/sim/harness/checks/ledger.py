@@ -3,8 +3,6 @@
 The check compares rows. It does not depend on the claims and the losses that it tests.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
@@ -113,7 +111,7 @@ class DatabaseEngine(VolumeEngine):
 
     async def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         if call.HasField("check"):
             yield pb.VolumeAnswer(checked=pb.CheckedMounts(filled_paths=self._filled(call.check.paths)))
             return

@@ -5,8 +5,6 @@ value is written once, so a version and a value identify the same state. The sea
 memoization.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto

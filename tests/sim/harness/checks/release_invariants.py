@@ -1,7 +1,5 @@
 """A release that fails within its monitor time never ends as completed. Shares no code with the product."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """What `pre_start` and canaries promise. Judged by tasks, engines and users' writes, not by the gate."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The checks use these instead of the product's rules, so that a wrong rule cannot pass its own test.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 

@@ -4,8 +4,6 @@ Checked after every transaction, and at every start in an engine. The checker ke
 and imports nothing of the product but its messages.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What a user does with a service's data, and what happens to its nodes. Each act also updates the model."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """What the user has set up, and which rows each volume and each backup must therefore have."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 

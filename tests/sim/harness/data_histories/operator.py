@@ -1,7 +1,5 @@
 """Runs commands, lets the tasks write rows, and compares engines and repository with the model."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Stands in for restic and for the program that dumps and loads a database, in a simulated swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

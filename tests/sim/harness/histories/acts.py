@@ -1,7 +1,5 @@
 """The acts of a history. Each says with which arguments it is possible now, and what its aim is."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterable

@@ -7,8 +7,6 @@ A check yields a verdict for each case that it applies to: whether the promise w
 Where it asks for less, it names an entry of `exemptions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """An engine that records when each container ran, and with what."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks where the names of a project's services lead, by the real DNS and balancer tables of each node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

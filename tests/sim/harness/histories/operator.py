@@ -1,7 +1,5 @@
 """The operator of a history: keeps the files, runs the commands, and looks at the swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The plain lists of a user's changes and deployments, which say where a rollback has to go."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from tests.sim.harness.histories.records import Record, Service

@@ -1,7 +1,5 @@
 """What a user can see of the swarm at one moment, and the record of one act."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

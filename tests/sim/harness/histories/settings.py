@@ -1,7 +1,5 @@
 """The settings of a service: as the user means them, as flags, and as a part of a Compose file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The operator's commands for the database's volume, and backups and restores of it and of the state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """A user who has deployed a database on a simulated swarm, and does what the commands say."""
 
-from __future__ import annotations
-
 import re
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Kills or freezes a real command at one of its writes, and describes the swarm that is left."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import shlex

@@ -5,8 +5,6 @@ its turn. So a seed still has one history. `stand_ins` replaces the blocking par
 and `queue`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

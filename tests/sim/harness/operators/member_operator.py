@@ -3,8 +3,6 @@
 `budget_invariants` judges every stop. `fewest` counts in the engines how many members really ran.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shlex

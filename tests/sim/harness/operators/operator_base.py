@@ -1,7 +1,5 @@
 """The base of simulated operators: runs commands, injects faults and records a transcript in `story`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -3,8 +3,6 @@
 Each is a context manager, as in `mutants`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock

@@ -3,8 +3,6 @@
 Every command is judged by the `ledger`: it may lose rows only with a flag, or after a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

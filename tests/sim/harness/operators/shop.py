@@ -5,8 +5,6 @@ a config; all but `worker` have the secret, and `db` may have a volume.
 No image, config or secret ever gets the same content twice.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Stands in for the steps that `node reboot`, `node upgrade` and `node rm --uninstall` run on hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

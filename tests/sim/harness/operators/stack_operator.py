@@ -1,7 +1,5 @@
 """The simulated operator's commands for a stack, and what it expects of each."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -4,8 +4,6 @@ It speaks ttRPC with the real server of the local socket. Only time, threads, th
 registries are simulated.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import io

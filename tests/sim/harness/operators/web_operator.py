@@ -1,7 +1,5 @@
 """An operator who works on a Compose project of a web service, its migration and its database."""
 
-from __future__ import annotations
-
 import functools
 import random
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Each is a context manager that replaces the corrected method by what PySyncObj, 
 plain reading of Raft, would do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from unittest import mock

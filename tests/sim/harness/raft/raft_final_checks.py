@@ -1,7 +1,5 @@
 """The end of a schedule: all faults are healed, then the final checks run."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 

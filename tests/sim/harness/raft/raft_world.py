@@ -7,8 +7,6 @@ everything refused for certain and everything read is remembered and compared wi
 what all managers hold in the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random
@@ -479,7 +477,7 @@ class World:
                 return
             except NotLeader as error:
                 target = error.leader_address
-            except (SwarmletError, TimeoutError):
+            except SwarmletError, TimeoutError:
                 target = ""
             await asyncio.sleep(self.rng.uniform(0.05, 0.3))
 

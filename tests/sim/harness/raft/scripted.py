@@ -1,7 +1,5 @@
 """Managers' cores driven by hand: the script decides on every message, round, sync and second."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Iterator

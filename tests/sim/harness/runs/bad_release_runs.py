@@ -1,7 +1,5 @@
 """Series of bad releases with default settings, mixed with harmless changes and leader failovers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Random acts and faults against services with a disruption budget. Afterwards, no update may be stuck."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Plays random schedules of faults and user requests on a whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
@@ -115,7 +113,7 @@ class ClusterRun:
                     break
                 try:
                     await run_user_step(user, wish, made)
-                except (SwarmletError, GaveUp):
+                except SwarmletError, GaveUp:
                     pass
             self._busy -= 1
 

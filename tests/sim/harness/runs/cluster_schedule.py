@@ -1,7 +1,5 @@
 """Generates the faults and user requests of a cluster from a seed, for `cluster_runs`."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

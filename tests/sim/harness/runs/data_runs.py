@@ -1,7 +1,5 @@
 """Draws a history of a service's data from a seed, as `history_runs` does. `data_histories` has the acts."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import replace

@@ -5,8 +5,6 @@ three particular acts is rare among all acts, and common among six. Which act is
 earlier ones, so the steps are drawn during the run. They are recorded for shrinking and replay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import random

@@ -3,8 +3,6 @@
 `invariants` checks what must never be restarted, or run beside what. This adds that other tasks do return.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

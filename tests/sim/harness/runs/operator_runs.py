@@ -5,8 +5,6 @@
 `project_operator` and `ledger`.
 """
 
-from __future__ import annotations
-
 import random
 import tempfile
 import traceback

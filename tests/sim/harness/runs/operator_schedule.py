@@ -4,8 +4,6 @@ Steps are carried out one after the other, so their times only give the order. A
 seconds into the command that follows it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 The check knows only how long each fault lasted and what the engines run, not how the managers decide.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

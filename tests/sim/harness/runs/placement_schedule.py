@@ -3,8 +3,6 @@
 Played by `cluster_runs`. Most faults last long enough for a node to be Down, and come with a user request.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 `project_operator` carries it out. Steps and faults are ordered as in `operator_schedule`.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

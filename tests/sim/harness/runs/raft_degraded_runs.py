@@ -4,8 +4,6 @@ Other schedules ask for progress only once everything is healed. These ask for i
 as bad as they are: a leader must emerge, and writes must succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Random schedules of Raft alone: faults and client requests, followed by healing and the final checks."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator

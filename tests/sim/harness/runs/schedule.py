@@ -4,8 +4,6 @@ It is generated from a seed, and `shrink` removes steps from it. The small delay
 processors are not steps: they are drawn from the seed during the run.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace

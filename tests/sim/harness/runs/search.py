@@ -1,7 +1,5 @@
 """Plays schedules of every kind, one by one or in several processes, and says what they violated."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import logging

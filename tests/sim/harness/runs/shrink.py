@@ -1,7 +1,5 @@
 """Shrinks a schedule to the smallest one that still causes the same violation."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

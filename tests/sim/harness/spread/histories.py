@@ -1,7 +1,5 @@
 """Applies the model of the spread to each act of a service's history."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

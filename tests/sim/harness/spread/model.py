@@ -1,7 +1,5 @@
 """What an even spread is, and after which acts it is due. It knows only the names of nodes and zones."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

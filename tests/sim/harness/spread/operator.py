@@ -3,8 +3,6 @@
 `options` says with which arguments an act is possible. No act leaves a service without room for its replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Draws a layout of nodes, two services and some acts from a seed, and checks the spread after each act."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Builds the commands of the search. A command makes its request from the state that a client has read."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from copy import deepcopy

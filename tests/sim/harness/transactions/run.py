@@ -5,8 +5,6 @@ search knows no rule of the product, and also covers those that are added later.
 serial order, the controllers either finish their work or do nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re
@@ -217,7 +215,7 @@ class _Clients:
                 command.cause(self.world)
             else:
                 await self._send(command.operation, self._requests[name], via, cancel_seconds)
-        except (Unavailable, UnknownOutcome):
+        except Unavailable, UnknownOutcome:
             return
         except SwarmletError as error:
             self._statuses[name] = f"{type(error).__name__}: {_without_author(error.message)}"

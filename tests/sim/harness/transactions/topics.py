@@ -1,7 +1,5 @@
 """The commands of the search, grouped by what they may compete for. No topic says what the results are."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

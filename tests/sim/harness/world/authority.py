@@ -1,7 +1,5 @@
 """The ACME authority and the DNS of a simulated world, with a record of what was asked when."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The gRPC calls of a simulated cluster: forwarded commands, and those that agents make beside sessions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
@@ -66,7 +64,7 @@ class Channel:
         return await call(self._network, self._process, address, handler, request, timeout=timeout)
 
     def stream(
-        self, address: str, method: Callable[[Callee, AsyncIterator[Any]], AsyncGenerator[Any, None]]
+        self, address: str, method: Callable[[Callee, AsyncIterator[Any]], AsyncGenerator[Any]]
     ) -> StreamCall:
         async def serve(requests: AsyncIterator[Any], send: Callable[[Any], None]) -> None:
             async with aclosing(method(self._manager_on(address), requests)) as responses:
@@ -167,7 +165,7 @@ class AgentLink(ManagerClient):
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
-        def method(manager: Callee, answers: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
+        def method(manager: Callee, answers: AsyncIterator[Any]) -> AsyncGenerator[Any]:
             if leader := manager._calls_to_leader(self._node_id):
                 return leader.answer(answers)
             return manager._calls.answer(self._node_id, answers)
@@ -207,7 +205,7 @@ class CallsToLeader:
             self._address, lambda manager: partial(take, manager), report, REPORT_SECONDS
         )
 
-    async def answer(self, answers: AsyncIterator[pb.AgentAnswer]) -> AsyncGenerator[pb.ExecInput, None]:
+    async def answer(self, answers: AsyncIterator[pb.AgentAnswer]) -> AsyncGenerator[pb.ExecInput]:
         inputs = self._channel.stream(
             self._address, lambda manager, forwarded: manager._calls.answer(self._node_id, forwarded)
         )

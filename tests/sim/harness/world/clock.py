@@ -1,7 +1,5 @@
 """An event loop whose time jumps to the next timer: hours of a cluster's life in seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

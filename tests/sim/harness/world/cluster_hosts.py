@@ -4,8 +4,6 @@ A `Host` (disk, engine, clock) survives a crash of its daemon, and a `Daemon` do
 and sessions use the simulated network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

@@ -4,8 +4,6 @@
 `invariants` checks every moment, and `final_checks` checks the healed cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator

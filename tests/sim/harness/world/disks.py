@@ -1,7 +1,5 @@
 """Simulated disks: what was synced survives a crash, everything else is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import cast

@@ -8,8 +8,6 @@ would run for ever complete after a while, those of pre_start after the seconds 
 An engine can be half alive, as Docker's can: see `EngineState`, `Engine.disk_fault` and `Engine.stale`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Half-alive engines in a simulated cluster: the faults, and their steps in random schedules."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

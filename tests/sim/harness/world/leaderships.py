@@ -1,7 +1,5 @@
 """Reports each election as it is won, since polling would miss a short leadership."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmlet.raft.core import Core

@@ -1,7 +1,5 @@
 """Where a container's connections to a name go, by the real resolver and its node's endpoint table."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import ip_address, ip_interface
 

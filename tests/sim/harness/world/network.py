@@ -5,8 +5,6 @@ break is noticed late or, while a host is cut off, only by keep-alive. Everythin
 arrives is handled in the receiving process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

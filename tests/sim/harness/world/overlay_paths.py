@@ -1,7 +1,5 @@
 """The paths that containers' packets take between simulated hosts, which a firewall can drop alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

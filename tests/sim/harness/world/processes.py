@@ -6,8 +6,6 @@ program in it is the real one. All share the virtual clock. Objects of asyncio b
 the process in which they are first awaited; processes reach each other by `post` alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

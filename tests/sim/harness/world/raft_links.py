@@ -1,7 +1,5 @@
 """Raft's connections between simulated managers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

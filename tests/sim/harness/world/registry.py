@@ -1,7 +1,5 @@
 """The registries of a simulated world: tags with digests, and a record of who asked when."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

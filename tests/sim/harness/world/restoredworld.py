@@ -1,7 +1,5 @@
 """A simulated cluster that continues from a backup of another one, on the same machines."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from pathlib import Path

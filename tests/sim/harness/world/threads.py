@@ -1,7 +1,5 @@
 """Blocking calls of a simulated process: they take simulated time, and end with the process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar

@@ -3,8 +3,6 @@
 `network` delays and loses the bytes. Certificates are not checked, but the ALPN protocol is.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any

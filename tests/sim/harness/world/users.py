@@ -3,8 +3,6 @@
 They call a random manager, retry with the same operation id, and record each response for the final checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence
@@ -78,9 +76,9 @@ class User:
                 response = await self._send_request(
                     method, request, self.rng.choice(self.world.manager_names)
                 )
-            except (UnknownOutcome, ConnectionLost):
+            except UnknownOutcome, ConnectionLost:
                 is_uncertain = True
-            except (NotLeader, Unavailable):
+            except NotLeader, Unavailable:
                 pass
             except SwarmletError as error:
                 if is_uncertain:
@@ -197,7 +195,7 @@ class User:
         self._registers.begin(register, use)
         try:
             await self.write(method, request)
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             use.end(self.world.time(), Response.REFUSED)
         else:
             use.end(self.world.time(), Response.DONE)
@@ -208,7 +206,7 @@ class User:
             try:
                 await act()
                 return
-            except (SwarmletError, GaveUp):
+            except SwarmletError, GaveUp:
                 await asyncio.sleep(0.5)
 
 

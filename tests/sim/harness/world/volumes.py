@@ -4,8 +4,6 @@ A copy's data is the list of the tasks that have written to it. So the checks co
 depend on the marks and claims that they test.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
@@ -69,7 +67,7 @@ class VolumeEngine(Engine):
 
     async def volume_call(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
-    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    ) -> AsyncGenerator[pb.VolumeAnswer]:
         name, copy = call.name, self.volumes.get(call.name)
         match call.WhichOneof("operation"):
             case "inspect":

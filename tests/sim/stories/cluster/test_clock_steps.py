@@ -1,7 +1,5 @@
 """Durations do not follow the wall clock, when it is set or when a manager with another clock leads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Stories of whole clusters, with one fault each."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

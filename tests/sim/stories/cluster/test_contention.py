@@ -1,7 +1,5 @@
 """Commands beside a busy leader, and ports that an earlier release has accepted twice."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Demotions while a manager is down. A new leader has not heard from any manager yet."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Whole clusters in which one engine hangs, restarts or has a broken disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.api import pb

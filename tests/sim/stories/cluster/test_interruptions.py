@@ -3,8 +3,6 @@
 The default run takes one write in the middle of some commands; `-m slow` takes all writes of all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A cluster of hundreds of nodes whose managers come and go."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

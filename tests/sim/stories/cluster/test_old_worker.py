@@ -1,7 +1,5 @@
 """A worker whose release is too old for a session. Nobody can stop its tasks, so none starts twice."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from unittest import mock

@@ -1,7 +1,5 @@
 """Stories of nodes that cannot reach the leader, but do reach other managers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

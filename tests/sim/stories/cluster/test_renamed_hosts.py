@@ -1,7 +1,5 @@
 """A node follows its host's name, and the services that name the old one keep running."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from unittest import mock

@@ -1,7 +1,5 @@
 """Reboots, upgrades and removals of servers stop before they harm a service."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import asynccontextmanager

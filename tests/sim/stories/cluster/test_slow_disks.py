@@ -1,7 +1,5 @@
 """Whole clusters whose managers all have slow disks: changes take longer, and nothing else happens."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Stories of a leader that was replaced and has not noticed yet."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """`status` during incidents in a swarm with many services."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

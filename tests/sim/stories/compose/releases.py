@@ -1,7 +1,5 @@
 """Deploys releases of the project "shop" for a `MemberOperator`, and reads what the engines really run."""
 
-from __future__ import annotations
-
 import re
 
 import yaml

@@ -1,7 +1,5 @@
 """`depends_on` for the tasks that the swarm starts by itself: after a boot, a lost node or a drain."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The commands of `compose` beside `up`, while the project's files differ from what is deployed."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """The commands of a project's daily work, on a simulated swarm."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.sim.harness.operators.web_operator import web_project

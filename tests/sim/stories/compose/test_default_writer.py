@@ -1,7 +1,5 @@
 """The single writer that `compose up` sets unasked, which is no part of a release."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from operator import eq

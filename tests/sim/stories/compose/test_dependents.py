@@ -1,7 +1,5 @@
 """`restart: true` below `depends_on`, with the results that Docker Compose has."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.harness.operators.web_operator import web_project

@@ -1,7 +1,5 @@
 """Commands on a project that has been deployed, changed, stopped or rolled back before."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.store.history import REVISIONS_SHOWN

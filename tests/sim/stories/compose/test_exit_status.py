@@ -1,7 +1,5 @@
 """A command succeeds, and goes on to its next service, only when its goal is reached."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from unittest import mock

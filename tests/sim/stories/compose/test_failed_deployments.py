@@ -1,7 +1,5 @@
 """What a script gets of a deployment: its rollback on failure, its result, the waits and the history."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """One file gives a secret or config a `name`, and is deployed as production and as staging."""
 
-from __future__ import annotations
-
 import re
 
 import yaml

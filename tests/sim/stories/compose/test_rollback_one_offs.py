@@ -1,7 +1,5 @@
 """What a project's rollback does with migrations, seeds and smoke tests."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.sim.harness.operators.member_operator import on_workers

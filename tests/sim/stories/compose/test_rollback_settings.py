@@ -1,7 +1,5 @@
 """Rollbacks, which combine an earlier revision with the present budget, backups and dependencies."""
 
-from __future__ import annotations
-
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.releases import ROLLBACKS, behave, images, run, service, stored, up

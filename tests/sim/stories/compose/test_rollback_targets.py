@@ -1,7 +1,5 @@
 """Which deployment a rollback undoes, and where it goes, after retries, stops and earlier rollbacks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

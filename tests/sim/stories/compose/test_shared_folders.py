@@ -1,7 +1,5 @@
 """Two projects run the same program on the same data."""
 
-from __future__ import annotations
-
 import asyncio
 
 import yaml

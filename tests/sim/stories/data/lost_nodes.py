@@ -1,7 +1,5 @@
 """Takes nodes away from a `MemberOperator`, and reads where services then run."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.sim.stories.compose.releases import run

@@ -1,7 +1,5 @@
 """A database with one replica stays with its volume unasked, and Docker's other set-ups keep working."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What a drain and the list of problems advise for replicas that have a pinned volume each."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -4,8 +4,6 @@ A new command that deploys, drains or removes gets a line in ACTS. To play every
 `-m "slow or not slow"`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Paths of a node hold the services of a project as volumes do, unless they are on a shared file system."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.api.taskstate import is_running

@@ -1,7 +1,5 @@
 """Each remedy that a refusal prints is carried out as it is printed. Then the same command keeps all rows."""
 
-from __future__ import annotations
-
 import re
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """A second service on a database's volume gets a warning, and its task waits and says why."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

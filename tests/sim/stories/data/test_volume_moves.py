@@ -1,7 +1,5 @@
 """`volume move` takes a service with all its volumes, in one stop, or leaves all where they are."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from unittest import mock

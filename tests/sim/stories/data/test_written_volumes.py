@@ -1,7 +1,5 @@
 """A project's anonymous volumes that are pinned by a write: with a route, or over an image's subfolder."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Waits for a simulated Raft group to elect or replace its leader."""
 
-from __future__ import annotations
-
 from tests.sim.harness.raft.raft_world import Manager, World
 
 

@@ -1,7 +1,5 @@
 """Scripted scenarios of Raft membership changes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable
@@ -232,7 +230,7 @@ def adding_an_unreachable_manager_stops_all_writes() -> list[str]:
         joining.cancel()
         try:
             await joining
-        except (SwarmletError, asyncio.CancelledError):
+        except SwarmletError, asyncio.CancelledError:
             pass
         return world.violations + ([] if is_written else ["nothing can be written any more"])
 

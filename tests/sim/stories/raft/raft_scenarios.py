@@ -1,7 +1,5 @@
 """Scripted scenarios of Raft elections and replication."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

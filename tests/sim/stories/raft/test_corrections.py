@@ -6,8 +6,6 @@ by its scenario, in `raft_scenarios` or `member_scenarios`, or by the search,
 here.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Iterator

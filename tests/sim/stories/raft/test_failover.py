@@ -1,7 +1,5 @@
 """What can make one failover much longer than the others: a log that is still replayed, and split votes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -3,8 +3,6 @@
 Each scenario passes with the real code, and fails with the mutant that lacks its correction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import cast

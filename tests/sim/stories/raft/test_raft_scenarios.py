@@ -4,8 +4,6 @@ S1 to S13 are defects of PySyncObj 0.3.17 that were found by search; the others 
 a plain reading of Raft leaves open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import cast

@@ -1,7 +1,5 @@
 """Raft on slow disks and bad links: it keeps or finds a leader, and fails over as quickly as ever."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Runs Docker's real client against the Engine API of a simulated swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

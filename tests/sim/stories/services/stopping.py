@@ -1,7 +1,5 @@
 """A simulated swarm and commands for stories about stopping tasks."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import asynccontextmanager
 

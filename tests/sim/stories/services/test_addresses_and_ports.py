@@ -1,7 +1,5 @@
 """Virtual IPs of services that are created again or meet a full network, and ports that are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

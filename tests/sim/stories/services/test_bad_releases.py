@@ -1,7 +1,5 @@
 """What a bad release costs with default settings, where its rollback leads, and what commands say of it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

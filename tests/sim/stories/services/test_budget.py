@@ -1,7 +1,5 @@
 """`--max-unavailable` against every planned act, with the real commands. `budget_runs` searches further."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

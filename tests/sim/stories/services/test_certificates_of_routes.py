@@ -1,7 +1,5 @@
 """Certificates of routes in whole clusters whose leaders die."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.store.certificates import certificate_for

@@ -1,7 +1,5 @@
 """A start-first release whose task exits with 0 succeeds only once the old task has stopped."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.sim.harness.operators.member_operator import on_workers

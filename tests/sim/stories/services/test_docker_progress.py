@@ -1,7 +1,5 @@
 """Docker's client does not report success before our commands would, and ends where they do."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A paced drain always ends, and `node update --detach=false` follows it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Services that follow their images' tags, in whole clusters whose leaders die."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Updates of a global service while one of its nodes is paused or drained."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.sim.harness.operators.member_operator import on_workers

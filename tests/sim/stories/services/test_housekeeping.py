@@ -1,7 +1,5 @@
 """What a running task or a rollback needs is kept, and the advice of each refusal works."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

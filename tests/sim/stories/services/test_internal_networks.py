@@ -1,7 +1,5 @@
 """A task on internal networks has a way out only while its service has a port or a route."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

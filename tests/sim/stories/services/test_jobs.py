@@ -1,7 +1,5 @@
 """Which changes run a job, with the real commands."""
 
-from __future__ import annotations
-
 import base64
 import json
 

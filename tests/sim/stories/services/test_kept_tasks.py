@@ -1,7 +1,5 @@
 """Tasks that a change of placement or a failed release has kept behave like those of a new service."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Placement by measured memory, on three workers that have 700 MiB for tasks. An image's tag is its size."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

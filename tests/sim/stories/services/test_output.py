@@ -1,7 +1,5 @@
 """What the everyday commands print around a bad release, without a terminal."""
 
-from __future__ import annotations
-
 import re
 
 from tests.sim.harness.operators.member_operator import on_workers

@@ -1,7 +1,5 @@
 """Every cell of the manual's table of what happens when a task is replaced, as the engines see it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

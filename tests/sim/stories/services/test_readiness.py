@@ -4,8 +4,6 @@ An image's tag is the number of seconds that its program takes to listen. What s
 engines, without the statuses of the tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

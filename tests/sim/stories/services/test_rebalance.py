@@ -1,7 +1,5 @@
 """`service rebalance` with small services: what it moves, what it says, and that all keep running."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

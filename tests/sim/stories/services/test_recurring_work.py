@@ -1,7 +1,5 @@
 """Scheduled jobs and periodic services run when they are due, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

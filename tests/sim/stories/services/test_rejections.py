@@ -1,7 +1,5 @@
 """Updates of a service whose folder, image or port only some nodes have."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Canaries and pre_start in whole clusters. `rollout_invariants` judges every moment of these stories."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import timedelta

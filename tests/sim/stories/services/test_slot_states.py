@@ -1,7 +1,5 @@
 """What an ended task means for an update and for a waiting command: done, due later, failed or given up."""
 
-from __future__ import annotations
-
 import asyncio
 
 import yaml

@@ -1,7 +1,5 @@
 """Where replicas run after crashes, failovers, updates and scaling, and what `status` says of it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import timedelta

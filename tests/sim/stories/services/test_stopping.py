@@ -1,7 +1,5 @@
 """How tasks and services stop: new stop settings, services without replicas, and the wait of `network rm`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from unittest import mock

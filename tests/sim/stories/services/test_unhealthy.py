@@ -1,7 +1,5 @@
 """Running tasks that fail their health checks. The world checks that each is drained before it stops."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Checks every cell of the manual's table of update states and events, with the real commands."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

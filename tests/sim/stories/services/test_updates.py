@@ -1,7 +1,5 @@
 """Updates and rollbacks while users do other things, and what they are told of them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

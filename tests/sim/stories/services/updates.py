@@ -1,7 +1,5 @@
 """Commands that create and update a service, the state of its update, and its containers."""
 
-from __future__ import annotations
-
 CREATE = "service create -d --no-resolve-image --name web"
 UPDATE = "service update -d --no-resolve-image"
 WAITING_CREATE = "service create --no-resolve-image --name web"

@@ -1,7 +1,5 @@
 """The process of `swarmlet daemon`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

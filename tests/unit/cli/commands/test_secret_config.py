@@ -1,7 +1,5 @@
 """`secret` and `config` as a user types them, and how services refer to both."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares the command line with Docker's: the same flags give the same specs and errors."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks what docs/reference/parity.md lists as working or refused against the real Control."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

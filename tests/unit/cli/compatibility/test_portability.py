@@ -1,7 +1,5 @@
 """The client needs nothing that only Linux has: it also runs on a Mac."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

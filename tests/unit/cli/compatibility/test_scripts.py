@@ -1,7 +1,5 @@
 """What scripts rely on: templates, the forms of flags, and the choice of the swarm."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

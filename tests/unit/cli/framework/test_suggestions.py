@@ -1,7 +1,5 @@
 """The error messages and suggestions for mistyped commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """How lines of progress are drawn."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """The text of `status` fits on a screen, even if no two problems are alike."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

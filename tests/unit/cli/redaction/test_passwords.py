@@ -1,7 +1,5 @@
 """A project's passwords are in no dry run, history, event or error, and nowhere that a viewer can look."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

@@ -1,7 +1,5 @@
 """Waiting commands handle timeouts, interruptions and lost connections alike."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A command that changed published ports ends when all nodes answer on them, or says which do not."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

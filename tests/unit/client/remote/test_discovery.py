@@ -1,7 +1,5 @@
 """What a context learns from the list of a swarm's managers."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

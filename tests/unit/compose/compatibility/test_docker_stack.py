@@ -1,7 +1,5 @@
 """Ten stacks, and what Docker's own client makes of them: the same objects, but for ids."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

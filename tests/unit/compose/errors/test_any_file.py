@@ -1,7 +1,5 @@
 """Any Compose file gives a stack or an error message, never a crash."""
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unknown Compose keys are refused with a suggestion, and all mistakes are reported at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.compose.yaml_loader import ComposeError

@@ -1,7 +1,5 @@
 """Warnings for values that Docker's parsing rules read differently than most users intend."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.compose import envfile, field_types, project, service, syntax

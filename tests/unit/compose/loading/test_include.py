@@ -1,7 +1,5 @@
 """Other Compose files taken in with `include`."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.compose.yaml_loader import ComposeError

@@ -1,8 +1,6 @@
 """The difference of two specs."""
 # ruff: noqa: E501
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

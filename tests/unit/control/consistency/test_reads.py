@@ -1,7 +1,5 @@
 """Linearizable reads, stale reads on request, and the errors without a leader or a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
@@ -289,7 +287,7 @@ async def test_every_method_reports_a_lost_quorum(operation: Operation[Any, Any]
     assert caught.value.message == LOST_TEXT
 
 
-async def one_request() -> AsyncGenerator[pb.ExecRequest, None]:
+async def one_request() -> AsyncGenerator[pb.ExecRequest]:
     yield pb.ExecRequest()
 
 

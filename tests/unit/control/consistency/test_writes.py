@@ -1,7 +1,5 @@
 """Committing a write: its index, its errors, and when it needs a barrier."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

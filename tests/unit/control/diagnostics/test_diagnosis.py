@@ -1,7 +1,5 @@
 """The scope of a network diagnosis, and its reports and findings in the control API."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Findings derived from network reports. Each test injects a fault into three nodes that run `web`."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Findings derived from the nodes' probes of published ports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

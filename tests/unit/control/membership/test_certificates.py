@@ -1,7 +1,5 @@
 """Issuing certificates to joining nodes, renewing them, and withdrawing a join."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from datetime import timedelta

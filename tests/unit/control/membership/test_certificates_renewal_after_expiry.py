@@ -1,7 +1,5 @@
 """An expired certificate is renewed without a join token only if the swarm was off when it expired."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

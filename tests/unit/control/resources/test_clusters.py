@@ -1,7 +1,5 @@
 """Initializing a cluster, and reading and updating it through the control API."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Creating, listing and removing networks through the control API, and attaching services to them."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import networks, pb

@@ -1,7 +1,5 @@
 """Listing, updating, demoting and removing nodes through the control API."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The history of a service: what makes a revision, and going back to one."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import deepcopy
 

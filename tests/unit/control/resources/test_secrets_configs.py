@@ -1,7 +1,5 @@
 """Creating, reading, rotating and removing configs and secrets through the control API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

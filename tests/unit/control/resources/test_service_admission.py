@@ -1,7 +1,5 @@
 """A check applies to what a request changes: a stored conflict blocks no other change."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

@@ -1,7 +1,5 @@
 """Creating, finding, listing and removing services through the control API."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """Jobs in the control API: their defaults, their validation, and when a run starts."""
 
-from __future__ import annotations
-
 from datetime import UTC
 
 import pytest

@@ -1,7 +1,5 @@
 """Updating and rolling back a service through the control API."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Finding and listing tasks through the control API."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Starting, restarting and cancelling a rotation of the root CA through the control API."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from datetime import timedelta

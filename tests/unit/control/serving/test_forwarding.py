@@ -1,7 +1,5 @@
 """Forwarding writes, logs and execs to the leader. A write is retried, but applied only once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
@@ -400,7 +398,7 @@ async def test_a_log_stream_that_breaks_midway_fails_and_is_not_restarted() -> N
     class Breaking(NotManagerControl):
         async def service_logs(
             self, request: pb.ServiceLogsRequest
-        ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+        ) -> AsyncGenerator[pb.ServiceLogsResponse]:
             yield pb.ServiceLogsResponse(lines=[pb.LogLine(data=b"first")])
             raise Unavailable("gone")
 

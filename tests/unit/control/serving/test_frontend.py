@@ -1,7 +1,5 @@
 """What the front ends share: logs that are followed from one leader to the next."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 
@@ -22,7 +20,7 @@ class Leaders(ControlInterface):
 
     async def service_logs(  # type: ignore[override]
         self, request: pb.ServiceLogsRequest
-    ) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+    ) -> AsyncGenerator[pb.ServiceLogsResponse]:
         seconds, text = self._reigns.pop(0) if self._reigns else (10.0, "")
         if text:
             line = pb.LogLine(task_id="t1", data=text.encode())

@@ -1,7 +1,5 @@
 """Control over a real gRPC connection, and what a daemon that is no manager answers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
@@ -130,7 +128,7 @@ class Endless(NotManagerControl):
         super().__init__("")
         self.left = asyncio.Event()
 
-    async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         try:
             yield pb.WatchResponse(snapshot=True)
             await asyncio.Event().wait()

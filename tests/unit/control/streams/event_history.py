@@ -1,7 +1,5 @@
 """Reads past events."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

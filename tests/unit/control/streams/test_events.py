@@ -1,7 +1,5 @@
 """Docker events derived from store changes: their attributes, filters, and resuming a stream."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import Any

@@ -1,7 +1,5 @@
 """Exec, stats, disk usage and prune: which agents are called, and how their responses are relayed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

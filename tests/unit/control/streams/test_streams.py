@@ -1,7 +1,5 @@
 """The watch stream of store changes, and the log stream of a service or a task."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Services get only the host privileges that the cluster allows, and by default none."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Settings that cannot be carried out are refused, unless an earlier version has stored them."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """What makes a service's spec valid, and what its author is told when it is not."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

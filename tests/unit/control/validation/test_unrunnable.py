@@ -1,7 +1,5 @@
 """Settings that no Docker Engine can run are refused, except where earlier releases could serve them."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

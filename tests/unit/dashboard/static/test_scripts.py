@@ -1,7 +1,5 @@
 """What the pages' scripts do without a browser."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The requests that Traefik and Portainer send, and the response fields that they rely on."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tasks, nodes, secrets, configs, networks and the swarm itself through the Engine API."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 

@@ -1,7 +1,5 @@
 """Behaviour common to all endpoints: versions, errors, filters, bodies and the node's role."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

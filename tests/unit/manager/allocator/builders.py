@@ -1,7 +1,5 @@
 """Builds attachable networks and the nodes attached to them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from swarmlet.api import networks, pb

@@ -1,7 +1,5 @@
 """Each node's block of addresses for standalone containers on an attachable network."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Allocation, exhaustion and release of subnets, virtual IPs and task addresses."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Single addresses that nodes ask for, and the addresses of tasks on a LAN."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import networks, pb

@@ -1,7 +1,5 @@
 """A manager's calls to an agent over gRPC: exec, stats, and disconnects of either side."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
@@ -61,7 +59,7 @@ class Typewriter:
 
 
 @asynccontextmanager
-async def a_running_task(tmp_path: Path) -> AsyncGenerator[tuple[AgentRpc, Dispatcher, pb.Task], None]:
+async def a_running_task(tmp_path: Path) -> AsyncGenerator[tuple[AgentRpc, Dispatcher, pb.Task]]:
     service = a_service()
     task = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=NODE.id)
     store = make_store(NODE, service, task)

@@ -1,7 +1,5 @@
 """Logs, fanned in from agents in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
@@ -324,7 +322,7 @@ async def test_no_log_line_is_lost_while_a_slow_reader_causes_backpressure_on_a_
 
 
 async def _first_line(
-    responses: AsyncGenerator[pb.ServiceLogsResponse, None],
+    responses: AsyncGenerator[pb.ServiceLogsResponse],
     broker: LogBroker,
     agent: FakeAgent,
     batches: AsyncIterator[pb.LogBatch],

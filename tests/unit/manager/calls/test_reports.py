@@ -1,7 +1,5 @@
 """Reports of networks, collected from agents in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

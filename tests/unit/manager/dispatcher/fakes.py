@@ -1,7 +1,5 @@
 """A fake agent that records a dispatcher's messages, a leading dispatcher, and builders for their tests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
@@ -225,7 +223,7 @@ async def leading(
     confirm_wait_seconds: float = 60.0,
     barrier: Callable[[], Awaitable[None]] | None = None,
     managers: Sequence[pb.ManagerAddress] = (pb.ManagerAddress(node_id="m1", address="10.0.0.1:2377"),),
-) -> AsyncGenerator[Dispatcher, None]:
+) -> AsyncGenerator[Dispatcher]:
     """Runs a dispatcher as the leader inside the block. The default timeouts outlast a test.
 
     Pass `managers=()` with real agents, which would connect to those addresses.

@@ -1,7 +1,5 @@
 """A manager's port for session streams and relays, and real agents that connect to it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

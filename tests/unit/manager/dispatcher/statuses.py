@@ -1,7 +1,5 @@
 """Computes a task's status after an agent's report."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.api import pb

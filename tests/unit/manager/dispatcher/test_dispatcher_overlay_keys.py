@@ -1,7 +1,5 @@
 """Which nodes receive the keys of encrypted networks, and when."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.store.store import Transaction

@@ -1,7 +1,5 @@
 """Agents that reconnect: a new leader does not resend the assignments that they still have."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.store.store import Store
 from tests.builders import a_node, make_store

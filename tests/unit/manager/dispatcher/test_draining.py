@@ -1,7 +1,5 @@
 """A task leaves the balancers everywhere before it is told to stop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

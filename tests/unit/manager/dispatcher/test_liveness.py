@@ -1,7 +1,5 @@
 """How heartbeats and sessions make a node Ready or Down."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

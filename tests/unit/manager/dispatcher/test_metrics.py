@@ -1,7 +1,5 @@
 """The leader's metrics of tasks and heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Agents' sessions: registration, assignments and status reports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

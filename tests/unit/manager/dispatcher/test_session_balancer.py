@@ -1,7 +1,5 @@
 """How agents move between managers until each has its share."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from types import SimpleNamespace

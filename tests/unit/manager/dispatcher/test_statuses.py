@@ -1,7 +1,5 @@
 """Reports of many agents on their way into the store."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """How a real agent's session switches between gRPC and the stream."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

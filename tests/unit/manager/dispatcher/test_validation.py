@@ -1,7 +1,5 @@
 """Validation and size limits of the node descriptions and task statuses that agents report."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A dispatcher that is served by gRPC, and an agent that calls it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Callable
@@ -41,7 +39,7 @@ async def serving(
     reports: ReportCollector | None = None,
     calls: AgentRpc | None = None,
     port: int = 0,
-) -> AsyncGenerator[str, None]:
+) -> AsyncGenerator[str]:
     server = grpc.aio.server()
     reports = reports or ReportCollector(
         make_store(), dispatcher.sessions, now=lambda: NOW, rng=random.Random(5)

@@ -1,7 +1,5 @@
 """How many replicas a service gets by what its tasks use, and when."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -3,8 +3,6 @@
 tests/sim/stories/services/test_budget.py has whole scenarios.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """What a plan knows of a service, and how it sorts the tasks of a slot."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """When scheduled jobs run. The harness's clock starts at 03:04:05."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The pace and the order in which tasks leave a node that is drained or shuts down."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

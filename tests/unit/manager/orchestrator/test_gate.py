@@ -1,7 +1,5 @@
 """The gate of a rollout, and its canaries."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

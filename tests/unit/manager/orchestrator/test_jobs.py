@@ -1,7 +1,5 @@
 """Jobs: every slot of a run completes once, within the limit of concurrent tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

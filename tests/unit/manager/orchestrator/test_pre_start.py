@@ -1,7 +1,5 @@
 """What one plan does with the `pre_start` steps of an update."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The task reaper: history limits, orphaned tasks, and the deletion of removed tasks."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """How a new task takes over from the old one of its slot: what serves, and what never runs twice."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Restarts of ended tasks in a cluster: conditions, delays and attempts."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

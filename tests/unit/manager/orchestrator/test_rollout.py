@@ -1,7 +1,5 @@
 """Whole rolling updates and rollbacks, with all controllers running."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import timedelta
 from typing import Any

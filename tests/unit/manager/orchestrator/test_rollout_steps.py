@@ -1,7 +1,5 @@
 """What one plan of an update decides. test_rollout.py has whole updates."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

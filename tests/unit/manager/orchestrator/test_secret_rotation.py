@@ -1,7 +1,5 @@
 """How a rotated secret reaches the tasks that a canary holds back."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Global services: one task on each eligible node, through node changes and updates."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

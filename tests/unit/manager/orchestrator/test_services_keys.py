@@ -1,7 +1,5 @@
 """Which changes make the controllers of services plan, and which services they plan then."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

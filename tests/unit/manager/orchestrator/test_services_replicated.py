@@ -1,7 +1,5 @@
 """Creation, scaling and removal of replicated services."""
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import deepcopy
 

@@ -1,7 +1,5 @@
 """Which changes of a service replace its tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Queries and edits of single tasks."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

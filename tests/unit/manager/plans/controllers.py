@@ -1,7 +1,5 @@
 """Runs one plan of any controller on a store, and finds the keys that a change queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any

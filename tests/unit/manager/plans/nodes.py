@@ -1,7 +1,5 @@
 """Nodes whose id is their hostname, and one set with a node in each condition."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.store.store import Store
 from swarmlet.store.tables import StoredObject

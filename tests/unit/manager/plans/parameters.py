@@ -1,7 +1,5 @@
 """Ways to parametrize a test."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """Services with mounts, their tasks on nodes, and a store for them, as the scheduler reads them."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from tests.builders import NOW, a_cluster, a_service, a_task, make_store
 

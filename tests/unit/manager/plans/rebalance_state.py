@@ -1,7 +1,5 @@
 """Replicas on nodes that are named by a letter, and what one pass of the rebalancer writes."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.manager.scheduler.rebalance import KEY, Rebalancer
 from tests.builders import a_cluster, a_service, a_task, make_store

@@ -1,7 +1,5 @@
 """The service "web" in an update, its old and new tasks, and one plan of the rollout."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from swarmlet.api import pb

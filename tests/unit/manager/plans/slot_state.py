@@ -4,8 +4,6 @@ Tasks are named by their ids, and listed from the oldest to the newest. A settin
 the service.
 """
 
-from __future__ import annotations
-
 from unittest import mock
 
 from swarmlet.api import pb

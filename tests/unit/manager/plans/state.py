@@ -1,7 +1,5 @@
 """The one class that holds a state, commits a plan and reports the changes."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_to_run
 from swarmlet.manager.reconcile import ReconcilePlan

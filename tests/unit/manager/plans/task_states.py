@@ -1,7 +1,5 @@
 """Short names of the states of a task."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 
 NEW = pb.TASK_STATE_NEW

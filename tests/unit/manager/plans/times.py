@@ -1,7 +1,5 @@
 """Converts between times and seconds from `NOW`, the default time of a plan."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from tests.builders import NOW

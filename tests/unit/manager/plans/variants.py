@@ -1,7 +1,5 @@
 """Copies of an object that differ in a few fields, and the fields that tests often give."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mounts, and claims of volumes."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from swarmlet.rules.data.project_files import FOLDER_LABEL
 from swarmlet.rules.data.volumes import VolumeKey

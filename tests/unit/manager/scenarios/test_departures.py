@@ -1,7 +1,5 @@
 """Where tasks go while a node's daemon restarts, and when it is drained or its host shuts down."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """What becomes of tasks when their nodes change."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -5,8 +5,6 @@ its update order allows, and that constraints, resources and host ports are resp
 Here are the claims about whole histories.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which tasks are moved to even out the nodes, and when none is."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

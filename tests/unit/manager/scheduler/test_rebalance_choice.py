@@ -1,7 +1,5 @@
 """Which replica one pass of the rebalancer moves, where to, and what keeps one where it is."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

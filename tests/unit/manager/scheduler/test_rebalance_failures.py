@@ -1,7 +1,5 @@
 """Moves that fail, and plans of the rebalancer that a later change makes void."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """What wakes the rebalancer, and what a move waits for."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """Which node the scheduler assigns a task to, and the task's error if no node fits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """What the scheduler does on a scratch copy of the state, and which tasks find no node there."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tasks that go back to the node where their volumes are."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The servers of two services never open the same data, and the first one keeps it."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The keys of encrypted networks: when they are made, and when they change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 

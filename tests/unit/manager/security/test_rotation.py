@@ -1,7 +1,5 @@
 """The steps of a root rotation: each only when every node has said that it is ready."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Earlier versions of secrets and configs: kept while a service could go back to them, then forgotten."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

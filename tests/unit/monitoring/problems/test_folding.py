@@ -1,7 +1,5 @@
 """One cause makes one entry, and nothing is blamed on a node that is not its fault."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """What `status` says about changes of the managers."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

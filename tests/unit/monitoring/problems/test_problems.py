@@ -1,7 +1,5 @@
 """What is called a problem, and what is not."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Which balancer a node takes, where its kernel has IPVS."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition

@@ -1,7 +1,5 @@
 """Which conntrack flows to virtual IPs are deleted, with fakes of nftables and conntrack."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 from unittest.mock import MagicMock

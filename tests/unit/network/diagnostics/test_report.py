@@ -1,7 +1,5 @@
 """A node's network report: which targets are probed, and how the results are reported."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

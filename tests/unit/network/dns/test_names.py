@@ -1,7 +1,5 @@
 """How service and task names resolve on each network."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from itertools import permutations
 

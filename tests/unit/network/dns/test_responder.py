@@ -1,7 +1,5 @@
 """The DNS response to each kind of query packet, without sockets."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """The resolver over real sockets, with a real server upstream."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

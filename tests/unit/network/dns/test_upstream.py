@@ -1,7 +1,5 @@
 """Forwarding DNS queries upstream from sockets that the caller supplies."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Whether the kernel or the proxy publishes a port, and when tasks need return paths."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """Which published ports are left to programs of the host, with real sockets."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Which UDP flows are deleted when published ports change, on the host and in the ingress namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path

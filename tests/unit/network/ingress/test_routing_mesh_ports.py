@@ -1,7 +1,5 @@
 """How the endpoint table's published ports become ingress forwarding rules."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 
 from swarmlet.api import pb

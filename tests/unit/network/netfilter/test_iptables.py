@@ -1,7 +1,5 @@
 """What is read of a firewall that other programs and people write to as well."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

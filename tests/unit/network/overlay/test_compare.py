@@ -1,7 +1,5 @@
 """The changes that bring FDB and neighbour tables to their desired state, without a kernel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address
 

@@ -1,7 +1,5 @@
 """IPsec states and policies between nodes, and key rotation without interruption."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The addresses that a node holds for standalone containers, between its engine, its leader and its disk."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from pathlib import Path

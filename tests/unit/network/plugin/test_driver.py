@@ -1,7 +1,5 @@
 """How the network driver attaches containers to overlays, and what it saves and reports of them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Mapping
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface

@@ -1,7 +1,5 @@
 """A node's probes of the ports that its proxy publishes, with real sockets."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterable

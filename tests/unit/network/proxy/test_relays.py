@@ -1,7 +1,5 @@
 """When a node listens for the proxies that call its tasks, and whom it serves; with real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import closing

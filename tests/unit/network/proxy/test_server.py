@@ -1,7 +1,5 @@
 """Published ports with real sockets: nothing is lost while endpoints come and go."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncGenerator
@@ -38,7 +36,7 @@ DRAINING = pb.ENDPOINT_STATE_DRAINING
 
 
 @pytest.fixture
-async def proxy() -> AsyncGenerator[PortProxy, None]:
+async def proxy() -> AsyncGenerator[PortProxy]:
     proxy = PortProxy(HOST)
     yield proxy
     await proxy.close()

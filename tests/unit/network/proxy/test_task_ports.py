@@ -1,7 +1,5 @@
 """Ports of tasks that are published in host mode; with real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Which initial bytes of a connection may be replayed to another backend."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from unittest.mock import AsyncMock

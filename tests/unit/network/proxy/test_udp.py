@@ -1,7 +1,5 @@
 """Published UDP ports of the daemon, with real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

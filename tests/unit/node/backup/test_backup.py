@@ -1,7 +1,5 @@
 """Backups on the daemon's side: the state of one moment, with a warning when it may be old."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 

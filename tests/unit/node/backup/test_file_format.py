@@ -1,7 +1,5 @@
 """The backup file: whole and with the right passphrase it opens, anything else is refused with the reason."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

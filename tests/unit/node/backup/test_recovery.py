@@ -1,7 +1,5 @@
 """Recovering a cluster with a single manager, from its Raft files or from a backup."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The certificate and the names that the dashboard is served with."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from dataclasses import dataclass, replace

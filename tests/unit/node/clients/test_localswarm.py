@@ -1,7 +1,5 @@
 """Who may open the local socket, and what it says of errors."""
 
-from __future__ import annotations
-
 import errno
 import grp
 import os

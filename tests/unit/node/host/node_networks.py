@@ -1,7 +1,5 @@
 """Builds a node's network for tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmlet.node.dns_fallback import DnsFallback

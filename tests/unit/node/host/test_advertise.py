@@ -1,7 +1,5 @@
 """Which address a node advertises, initially and after a restart of its daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """How a node sets up its network and applies endpoint tables."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

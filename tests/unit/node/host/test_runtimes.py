@@ -1,7 +1,5 @@
 """What a node runs its tasks with: decided when it is made, and kept."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How a manager interprets the responses to its request to join the Raft group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

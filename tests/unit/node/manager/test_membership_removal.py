@@ -1,7 +1,5 @@
 """How the leader removes demoted managers, with a real Raft group."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import cast

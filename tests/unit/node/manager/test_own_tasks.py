@@ -1,7 +1,5 @@
 """What a manager without a majority tells about its own tasks, with real daemons."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

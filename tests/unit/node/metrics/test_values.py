@@ -1,7 +1,5 @@
 """What the collectors make of a cluster's state."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import cast

@@ -1,7 +1,5 @@
 """What is tuned around the daemon's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

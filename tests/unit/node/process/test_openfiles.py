@@ -1,7 +1,5 @@
 """Raising the daemon's limit on open files."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

@@ -1,7 +1,5 @@
 """When a node renews its certificate, also while clocks are wrong, and what it says if it cannot."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Which peers are authorized as managers, given that the local store may be stale."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Sockets that outlive the daemon: those that systemd passes, and those of a socket holder."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import socket

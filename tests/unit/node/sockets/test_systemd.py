@@ -1,7 +1,5 @@
 """The daemon's notifications to systemd through `NOTIFY_SOCKET`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

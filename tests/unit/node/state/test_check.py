@@ -1,7 +1,5 @@
 """`system check` on directories that are whole, and on damaged ones: it says so and changes nothing."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a state directory says of the versions that used it."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A node saves its newest list of managers atomically, and survives a failed save."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """The keys of a manager's files: who can open them, also after a crash at any moment."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil
@@ -322,7 +320,7 @@ def opened_with(state: StateDir, *unlock_keys: bytes) -> KeyStore:
     for unlock_key in unlock_keys:
         try:
             keystore, identity = KeyStore.open(state, "one", unlock_key)
-        except (Locked, InvalidUnlockKey):
+        except Locked, InvalidUnlockKey:
             continue
         assert identity == MANAGER
         return keystore

@@ -1,7 +1,5 @@
 """Placement constraints: what is accepted, and which node satisfies what."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

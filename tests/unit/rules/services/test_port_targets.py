@@ -1,7 +1,5 @@
 """Where a task serves what its service publishes, and when it has to be replaced for that."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

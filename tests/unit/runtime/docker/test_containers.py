@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from swarmlet.runtime.docker.containers import Container
 
 

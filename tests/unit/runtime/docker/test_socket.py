@@ -1,7 +1,5 @@
 """Which mounts of a container lead to the swarm's socket."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

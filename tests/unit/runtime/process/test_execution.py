@@ -1,7 +1,5 @@
 """Executing commands in tasks of the process runtime."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What the process runtime takes from the host for a task: addresses, files in memory, control groups."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import pwd

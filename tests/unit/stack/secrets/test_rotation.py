@@ -1,7 +1,5 @@
 """A secret that a database and its client share gets new data, also while a canary of the client is held."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

@@ -1,7 +1,5 @@
 """The commands exec, stats, events, df and prune, against a fake daemon."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

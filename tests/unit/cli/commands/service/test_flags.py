@@ -1,7 +1,5 @@
 """Flags against the bodies that Docker's own client (28.2, API 1.50) sends for them."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Jobs on the command line: their flags, schedule and progress."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """`service logs`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`service update --publish-rm` removes exactly the named ports."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmlet.api import pb

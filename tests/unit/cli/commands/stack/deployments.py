@@ -1,7 +1,5 @@
 """Deploys a stack through the command line."""
 
-from __future__ import annotations
-
 from tests.unit.cli.cluster import Cluster
 
 SHOP = """

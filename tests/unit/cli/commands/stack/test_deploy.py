@@ -1,7 +1,5 @@
 """The stacks that `test_docker_stack` compares, deployed by the command to the real Control."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`--dry-run` of `stack deploy` and `service update`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands read Compose and env files in any common encoding, and report mistakes in them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An invalid stack is refused before any of its objects is created."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.builders import a_cluster

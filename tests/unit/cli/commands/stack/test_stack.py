@@ -1,7 +1,5 @@
 """`swarmlet stack` against the real Control."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

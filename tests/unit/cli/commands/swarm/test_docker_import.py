@@ -1,7 +1,5 @@
 """`swarmlet swarm import` of output recorded from Docker 20.10, against the real Control."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

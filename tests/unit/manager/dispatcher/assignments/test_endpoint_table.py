@@ -1,7 +1,5 @@
 """The endpoint table is built once for all nodes, and sent to them as deltas."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

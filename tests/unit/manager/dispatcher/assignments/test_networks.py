@@ -1,7 +1,5 @@
 """The networks, service endpoints and node addresses in each node's assignments."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

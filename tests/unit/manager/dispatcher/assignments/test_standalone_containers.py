@@ -1,7 +1,5 @@
 """Attachable networks and their standalone containers in the nodes' assignments."""
 
-from __future__ import annotations
-
 from swarmlet.api import pb
 from tests.builders import a_node, make_store
 from tests.unit.manager.dispatcher.fakes import (

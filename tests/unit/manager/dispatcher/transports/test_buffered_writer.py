@@ -1,7 +1,5 @@
 """Messages of any size go out piece by piece, as they are read."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmlet.manager.dispatcher.transports.buffered_writer import PIECE_BYTES, MessageConnection

@@ -1,7 +1,5 @@
 """The real agent and the real dispatcher over gRPC, without certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Sessions at a manager that does not lead: real agents, connections and certificates, two dispatchers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Agents' sessions on connections of their own: real agents, a real dispatcher, real certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

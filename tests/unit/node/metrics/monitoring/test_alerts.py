@@ -1,7 +1,5 @@
 """Alert rules against the collected metrics: each fault fires its own alert and no other."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

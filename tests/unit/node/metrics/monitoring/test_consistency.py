@@ -1,7 +1,5 @@
 """The documentation, dashboards and alert rules match the exported metrics."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

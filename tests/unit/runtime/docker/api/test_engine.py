@@ -1,7 +1,5 @@
 """The Docker Engine client against engines that are old, new, slow, failing or inaccessible."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

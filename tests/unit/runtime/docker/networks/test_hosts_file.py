@@ -1,7 +1,5 @@
 """What a task's own hostname resolves to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock

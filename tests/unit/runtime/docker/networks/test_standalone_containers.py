@@ -1,7 +1,5 @@
 """Attachable networks and the standalone containers on them, with a fake engine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
