@@ -4,5 +4,5 @@ Called by `swarmlet system install` and `uninstall`, which Ansible calls. `check
 compares it with what it should be, and nothing changes until the caller runs the plan's steps. The units
 and settings are in `files/`. It never touches a swarm's state.
 
-`wheels` and `files/bootstrap.sh` get this version to another host, for `node add`.
+`release` and `files/bootstrap.sh` get this version to a host, with its own Python.
 """

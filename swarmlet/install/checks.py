@@ -59,10 +59,8 @@ def check_python(program: Path) -> list[str]:
     try:
         host.run(sys.executable, "-P", "-c", "import swarmlet.node.daemon, pyroute2")
     except FailedPrecondition as error:
-        raise FailedPrecondition(
-            f"{sys.executable} cannot load the daemon: {error.message.splitlines()[-1]}. Install Swarmlet "
-            "with its dependencies in a virtual environment of Python 3.11 or newer"
-        ) from None
+        reason = error.message.splitlines()[-1]
+        raise FailedPrecondition(f"{sys.executable} cannot load the daemon: {reason}") from None
     real = program.resolve()
     if foreign := [path for path in (real, *real.parents) if path.stat().st_uid != 0]:
         return [f"{foreign[0]} does not belong to root, who will run what its owner puts there"]

@@ -38,10 +38,12 @@ SHARE: Final = Path("/usr/local/share")
 _RELEASES: Final = Path("/opt/swarmlet")
 _MODULES: Final = Path("/etc/modules-load.d/swarmlet.conf")
 _SYSCTL: Final = Path("/etc/sysctl.d/60-swarmlet.conf")
-_BOOTSTRAP: Final = Path("/usr/local/lib/swarmlet-bootstrap.sh")
-"""The service runs it before the daemon. It has to work when Swarmlet's Python does not."""
 _NEEDRESTART: Final = Path("/etc/needrestart/conf.d/swarmlet.conf")
-_OBSOLETE_FILES: Final = (Path("/etc/tmpfiles.d/swarmlet.conf"), Path("/etc/sysusers.d/swarmlet.conf"))
+_OBSOLETE_FILES: Final = (
+    Path("/etc/tmpfiles.d/swarmlet.conf"),
+    Path("/etc/sysusers.d/swarmlet.conf"),
+    Path("/usr/local/lib/swarmlet-bootstrap.sh"),
+)
 _ENGINE_PLUGINS: Final = (Path("/run/docker/plugins"), Path("/etc/docker/plugins"))
 _FORWARDING_COMMENT: Final = "# Except for an engine with the firewall backend nftables, which does not.\n"
 _FORWARDING_SETTING: Final = "net.ipv4.ip_forward = 1\n"
@@ -89,7 +91,6 @@ def plan_install(
     plan.steps += [*_link_steps(program), *_group_steps(flags.group), *_manual_steps(manual)]
     if not SETTINGS.exists():
         plan.steps += _write_steps({SETTINGS: packaged("swarmlet.default")})
-    plan.steps += _write_steps(_differing({_BOOTSTRAP: packaged("bootstrap.sh")}))
     if _NEEDRESTART.parent.is_dir():
         plan.steps += _write_steps(_differing({_NEEDRESTART: packaged("needrestart.conf")}))
     if kernel_settings:
@@ -127,7 +128,7 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
             engine = checks.check_engine(flags, f"unix://{MOVED_ENGINE_SOCKET}")
         _check_engine_restart(engine, force)
 
-    files = [*manager.paths, _MODULES, _SYSCTL, _BOOTSTRAP, _NEEDRESTART, *_OBSOLETE_FILES]
+    files = [*manager.paths, _MODULES, _SYSCTL, _NEEDRESTART, *_OBSOLETE_FILES]
     if _read_text(SETTINGS) == packaged("swarmlet.default"):
         files.append(SETTINGS)
     if PROGRAM.is_symlink():

@@ -5,7 +5,6 @@ engine of its own, or a virtual machine. Nodes are started, and made to fail, fr
 or a power failure. Nothing here is imported by the product itself.
 
     layout        what a lab is made of, on disk, before anything runs
-    locks         a lock for commands that run at the same time
     processes     finding, stopping and killing what belongs to a node, by its marker
     pidfiles      finding the processes of virtual machines, also on a Mac
     containers    finding, pausing and killing what a node runs on a Docker Engine

@@ -18,8 +18,8 @@ from swarmlet.lab import containers, engines, hosts, images, partitions, process
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.hostinit import Service
 from swarmlet.lab.layout import Layout, NodeLayout
-from swarmlet.lab.locks import locked
 from swarmlet.runtime.engine_address import engine_url
+from swarmlet.util.directory_lock import locked
 
 _CUT_FILE = "cut"
 

@@ -39,12 +39,12 @@ from swarmlet.lab import layout as layouts
 from swarmlet.lab.backends import SeparateHosts, SharedMachine
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.layout import Layout, NodeLayout
-from swarmlet.lab.locks import locked
 from swarmlet.lab.view import AlreadyRunning, ClusterView
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.engine_address import engine_url, socket_path
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.transport.addresses import is_ip_address
+from swarmlet.util.directory_lock import locked
 from swarmlet.util.files import make_directory
 from swarmlet.util.task_set import cancel
 

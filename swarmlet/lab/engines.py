@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.lab.locks import locked
+from swarmlet.util.directory_lock import locked
 
 if TYPE_CHECKING:
     from docker import APIClient

@@ -9,7 +9,7 @@ import tarfile
 from pathlib import Path
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.lab.locks import locked
+from swarmlet.util.directory_lock import locked
 
 DIRECTORY = "images"
 _ARCHIVE_MEMBERS = {"manifest.json", "index.json", "oci-layout", "repositories"}

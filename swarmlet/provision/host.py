@@ -1,16 +1,11 @@
 """A host that Swarmlet is installed on through ssh, step by step. The steps are in `files/bootstrap.sh`."""
 
 import functools
-import hashlib
-import io
 import re
 import shlex
-import tarfile
-import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from importlib import resources
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import click
@@ -20,25 +15,16 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.client.errors import CliError
 from swarmlet.client.remote import session
 from swarmlet.client.remote.ssh import Destination
-from swarmlet.install import requirements, wheels
+from swarmlet.install import requirements
+from swarmlet.install.release.parts import Part, bootstrap_script, parts_for, release_name
 
 RUN_AGAIN = "Run the command again when that is fixed: it continues where it stopped."
 
-_RELEASES = "/opt/swarmlet/releases"
 _REPORT = "swarmlet:"
 _APT_TIMEOUT_SECONDS = 600.0
 """A new server may first install all of its updates."""
 _APT_POLL_SECONDS = 2.0
-_LOCK = threading.Lock()
-"""Hosts are installed in parallel, and their wheels are made only once."""
 _LOGIN = "sh -c 'echo; echo $(id -u) $(id -un) $SSH_CONNECTION'"
-
-_PYTHON_COMMANDS = {
-    "Ubuntu|Mint|Pop!_OS": "add-apt-repository ppa:deadsnakes/ppa && apt-get install python3.12-venv",
-    r"(Red Hat|Rocky|Alma|Oracle|CentOS)\D+[89]|Amazon Linux 2023": "dnf install python3.12",
-    "SUSE": "zypper install python311",
-}
-"""What installs a newer Python beside the system's own, by a pattern for the distribution's name."""
 
 
 class StepFailed(CliError):
@@ -64,7 +50,7 @@ class Membership(NamedTuple):
 
 
 class Broken(NamedTuple):
-    """The node id and version of an installation that does not start. Each is empty if unknown."""
+    """The node id and version of an installation whose daemon is dead. Each is empty if unknown."""
 
     node_id: str
     version: str
@@ -92,16 +78,16 @@ class Host:
 
     @property
     def broken(self) -> Broken | None:
-        """The installation's node id and version if Swarmlet does not start there. Known after `check`."""
+        """The installation's node id and version if its daemon is dead. Known after `check`."""
         if "broken" not in self._facts:
             return None
         return Broken(self._facts.get("node_id", ""), self._facts.get("release", "").rpartition("-")[0])
 
     def check_starts(self) -> None:
-        """Raises Refused if the checked host is a node whose Swarmlet does not start."""
+        """Raises Refused if the checked host is a node whose daemon is dead."""
         if self.broken is not None and self.membership is not None:
             raise Refused(
-                "Swarmlet does not start there, probably because its Python has changed: "
+                'its daemon does not run, and "journalctl -u swarmlet" there says why. To install it again, '
                 f'run "swarmlet node upgrade {self.destination.url}"'
             )
 
@@ -154,8 +140,7 @@ class Host:
                 self.membership = node
 
     def check_new(self) -> None:
-        """Raises StepFailed unless the host meets the requirements for a new node."""
-        self.check_python()
+        """Raises StepFailed unless the host meets the requirements for a new node, and its release is built."""
         with self.step("check the host"):
             kernel = self._facts["kernel"]
             if tuple(map(int, re.findall(r"\d+", kernel)[:2])) < (5, 3):
@@ -173,15 +158,23 @@ class Host:
                 )
             if not self._facts.get("engine") and not self._facts.get("apt"):
                 raise CliError("it has no Docker Engine, and no apt to install one with: install it")
+        self.build_release()
 
-    def check_python(self) -> None:
-        """Raises StepFailed unless the checked host has a Python for Swarmlet, or apt can install one."""
+    def build_release(self) -> list[Part]:
+        """Builds and returns the parts of this release that the checked host lacks. Changes nothing there.
+
+        Raises StepFailed, also if the release cannot run there.
+        """
         with self.step("check the host"):
-            if "old_python" in self._facts:
-                name = self._facts["distribution"] or "its system"
-                raise Refused(f"the Python of {name} is older than 3.11. {_python_advice(name)}")
-            if not self._facts.get("venv") and not self._facts.get("apt"):
-                raise CliError("it has no Python 3.11 or newer with venv: install one")
+            if self._facts["unsupported"]:
+                raise Refused(self._facts["unsupported"])
+            parts = parts_for(self._facts["machine"])
+            missing_names = self._run("missing", *(part.name for part in parts))["missing"].split()
+        missing_parts = [part for part in parts if part.name in missing_names]
+        with self.step("build the release"):
+            for part in missing_parts:
+                part.archive(self.say)
+        return missing_parts
 
     def install(self, *, kernel_settings: bool) -> None:
         """Installs everything up to a running daemon that the user may use. Raises StepFailed."""
@@ -206,22 +199,20 @@ class Host:
 
     def copy_release(self) -> None:
         """Installs this version beside the running one, without activating it. Raises StepFailed."""
-        self.check_python()
-        if not self._facts.get("venv"):
-            self.say("installing Python")
-            with self.step("install Python"):
-                self._install_package(f"{self._facts.get('python') or 'python3'}-venv")
+        if not (parts := self.build_release()):
+            return
+        self.say(f"installing Swarmlet {version.current()}")
         with self.step("install Swarmlet"):
-            prepared = self._run("prepare", _release().name)
-            if "complete" not in prepared:
-                self.say(f"installing Swarmlet {version.current()}")
-                self._unpack(prepared)
+            folder = self._run("stage")["folder"]
+            for part in parts:
+                self._execute(["dd", f"of={folder}/{part.file_name}", "bs=1M", "status=none"], part.archive())
+            self._run("unpack", folder)
 
     def activate(self, *, kernel_settings: bool = True) -> None:
         """Runs `system install` of this version. Raises StepFailed."""
         leaves_kernel = not kernel_settings or "without_kernel_settings" in self._facts
         with self.step("system install"):
-            if "changed" in self._run("activate", _release().name, *["--no-kernel-settings"] * leaves_kernel):
+            if "changed" in self._run("activate", release_name(), *["--no-kernel-settings"] * leaves_kernel):
                 self.say("started the daemon")
 
     def admit(self) -> None:
@@ -263,79 +254,9 @@ class Host:
                 self.say(f"waiting for apt's lock {lock}")
             time.sleep(_APT_POLL_SECONDS)
 
-    def _unpack(self, prepared: Mapping[str, str]) -> None:
-        """Installs the release with the tested dependencies; if no index has them, with this computer's."""
-        tags = prepared["tags"].split()
-        tested = wheels.tested_versions(prepared["python_version"], prepared["machine"])
-        copies = {name: tested[name] for name in wheels.copyable(tested, tags)}
-        # If this computer's files cannot be read, the host's index may still have the packages.
-        with suppress(OSError):
-            if copies == tested:
-                self._upload_dependencies(copies, tags)
-                self._upload([_release().wheel])
-                self._run("extract", _release().name, _release().wheel.name)
-                return
-            if copies := {name: copies[name] for name in copies if name not in wheels.FASTER_IF_COMPILED}:
-                self._upload_dependencies(copies, tags)
-                self._run("extract", _release().name)
-        self._upload([_release().wheel])
-        if not (failures := self._try_versions(tested, tags)):
-            return
-        local_versions = wheels.installed_versions()
-        untested = [
-            f"{name} {number}" for name, number in local_versions.items() if tested.get(name) != number
-        ]
-        if untested and not self._try_versions(local_versions, tags):
-            self.say(
-                "WARNING: the tested versions of the dependencies are not available, so it has this "
-                f"computer's: {', '.join(untested)}"
-            )
-            return
-        hint = "Give the host's pip a package index that it can reach, in /etc/pip.conf"
-        raise CliError("\n".join(["its dependencies cannot be installed.", *failures, hint]))
-
-    def _try_versions(self, versions: Mapping[str, str], tags: Sequence[str]) -> list[str]:
-        """Installs the release with these dependencies. Returns the failures, or nothing after a success.
-
-        They come from this computer if it has them all, else from the host's index. Each source is the
-        other's fallback: a host may have no index, and this computer no pip.
-        """
-        pins = "".join(f"{name}=={number}\n" for name, number in versions.items())
-        self._upload([("constraints.txt", pins.encode())])
-        has_all = len(wheels.copyable(versions, tags)) == len(versions)
-        failures = []
-        for is_sent in (has_all, not has_all):
-            try:
-                if is_sent:
-                    self._upload_dependencies(versions, tags)
-                self._run("unpack", _release().name, _release().wheel.name, *["--no-index"] * is_sent)
-                return []
-            except session.SshFailed:
-                raise
-            except (CliError, SwarmletError, OSError) as error:
-                failures.append(f"With the packages on {'this computer' if is_sent else 'the host'}: {error}")
-        return failures
-
-    def _upload_dependencies(self, versions: Mapping[str, str], tags: Sequence[str]) -> None:
-        with _LOCK:
-            collected = _dependency_wheels(tuple(versions.items()), tuple(tags))
-        self._upload(collected)
-
-    def _upload(self, files: Iterable[tuple[str, bytes]]) -> None:
-        """Copies the files into the release's wheel directory on the host."""
-        archive = io.BytesIO()
-        with tarfile.open(fileobj=archive, mode="w") as tar:
-            for name, content in files:
-                entry = tarfile.TarInfo(name)
-                entry.size = len(content)
-                tar.addfile(entry, io.BytesIO(content))
-        self._execute(["tar", "-xmf", "-", "-C", f"{_RELEASES}/{_release().name}/wheels"], archive.getvalue())
-
     def _run(self, *words: str) -> dict[str, str]:
         """Runs a step of bootstrap.sh on the host, and returns its reported values. Raises CliError."""
-        # As text, which undoes the line ends of a copy that was made on Windows.
-        script = (resources.files("swarmlet.install") / "files/bootstrap.sh").read_text()
-        done = self._execute(["sh", "-s", *words], script.encode())
+        done = self._execute(["sh", "-s", *words], bootstrap_script())
         for line in done.errors.splitlines():
             if line.startswith("WARNING: "):
                 self.say(line)
@@ -359,34 +280,3 @@ def hosts_from(texts: Iterable[str]) -> list[Host]:
                 f'unable to parse host "{destination.url}": want [user@]host[:port], without a path'
             )
     return [Host(destination) for destination in destinations.values()]
-
-
-def _python_advice(distribution: str) -> str:
-    """Returns how a host gets a Python that is new enough."""
-    for pattern, command in _PYTHON_COMMANDS.items():
-        if re.search(pattern, distribution):
-            return f'Install a newer one beside it with "{command}", or use a newer system'
-    return "Use a newer system, such as Debian 13, or install a newer Python beside it"
-
-
-class _Release(NamedTuple):
-    name: str
-    """The directory's name. It has a checksum, since a checkout may differ from its version."""
-    wheel: wheels.Wheel
-
-
-def _release() -> _Release:
-    """Returns the name and wheel of this Swarmlet's release, which is built once."""
-    with _LOCK:
-        return _build_release()
-
-
-@functools.cache
-def _build_release() -> _Release:
-    wheel = wheels.own_wheel()
-    return _Release(f"{version.current()}-{hashlib.sha256(wheel.content).hexdigest()[:8]}", wheel)
-
-
-@functools.cache
-def _dependency_wheels(versions: tuple[tuple[str, str], ...], tags: tuple[str, ...]) -> list[wheels.Wheel]:
-    return wheels.collect(dict(versions), tags)

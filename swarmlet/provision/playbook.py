@@ -1,7 +1,6 @@
 """The steps of `node upgrade` for Ansible's upgrade.yml, which installs and restarts by its own connection.
 
-The playbook packs this package, and runs it on a manager with the Python of the release that is there. So
-this may import only dependencies that every release has, and `packaging`, which is packed too.
+The playbook runs them on a manager, with the new release, which it has put beside the one that runs.
 """
 
 import base64

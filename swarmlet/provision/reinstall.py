@@ -1,8 +1,7 @@
-"""The first step of `node upgrade`: brings back the nodes on which Swarmlet does not start.
+"""The first step of `node upgrade`: brings back the nodes whose daemon is dead, as after a failed upgrade.
 
-An upgrade of the distribution does that, as it replaces the Python that Swarmlet was installed for. Such a
-node cannot take part in a rolling restart, and if it is a manager there may be no swarm to ask. Its daemon is
-down already, so installing there disturbs nothing.
+Such a node cannot take part in a rolling restart, and if it is a manager there may be no swarm to ask. Its
+daemon is down already, so installing there disturbs nothing.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -99,7 +98,7 @@ def _broken_nodes(client: Client, options: GlobalOptions, names: Sequence[str]) 
 
 
 def _broken(destinations: Iterable[str]) -> list[Host]:
-    """Returns the reachable hosts that are in a swarm, and on which Swarmlet does not start; one per node."""
+    """Returns the reachable hosts that are in a swarm, and whose daemon is dead; one per node."""
     hosts_by_node = {}
     for destination in destinations:
         with suppress(CliError):
@@ -118,6 +117,6 @@ def _reinstall(host: Host, is_downgrade: Callable[[str], bool]) -> None:
                 f"it has the newer version {host.broken.version}, and would get {version.current()}: "
                 "upgrade this computer, or use --force"
             )
-    host.say("Swarmlet does not start there, probably because its Python has changed")
+    host.say("its daemon does not run")
     host.copy_release()
     host.activate()

@@ -46,7 +46,7 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
     if not settings.force:
         hint = "upgrade this computer, or use --force"
         refuse_downgrade(((client.get(pb.Node, node_id), new) for node_id in hosts), hint)
-    fail_with(failures_of(Host.check_python, hosts.values()))
+    fail_with(failures_of(Host.build_release, hosts.values()))
     # Before anything is disturbed, as this is what fails most often.
     for host in hosts.values():
         host.copy_release()

@@ -13,17 +13,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmlet.registry.reference import HUB
+from swarmlet.util.authorities import client_context
 from swarmlet.util.enginesettings import DIRECTORY, EngineSettings
 
 _HUB_HOST = "registry-1.docker.io"
 _LOOPBACK_NETWORKS = ("127.0.0.0/8", "::1/128")
-# Where Go programs, as the engine is one, find the system's authorities: Debian, Fedora, SUSE, Alpine.
-_SYSTEM_AUTHORITIES = (
-    Path("/etc/ssl/certs/ca-certificates.crt"),
-    Path("/etc/pki/tls/certs/ca-bundle.crt"),
-    Path("/etc/ssl/ca-bundle.pem"),
-    Path("/etc/ssl/cert.pem"),
-)
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -43,17 +37,13 @@ class Endpoint:
 
     def tls(self) -> ssl.SSLContext:
         """Builds the endpoint's TLS context. Raises OSError for a file that cannot be read."""
-        # create_default_context refuses many private certificates since Python 3.13; the engine takes them.
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if not self.verify:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
             return context
-        # As for the engine, a trusted certificate need not be a root's.
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        context.load_default_certs()
-        system = next((path for path in _SYSTEM_AUTHORITIES if path.exists()), None)
-        for authority in (*((system,) if system else ()), *self.authorities):
+        context = client_context()
+        for authority in self.authorities:
             with suppress(ssl.SSLError):  # no certificate in it: the engine passes over such files too
                 context.load_verify_locations(authority)
         for certificate, key in self.certificates:

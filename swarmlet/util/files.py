@@ -48,6 +48,11 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
     _refuse_foreign(path)
 
 
+def user_cache() -> Path:
+    """Returns the directory for what this user's commands download or build."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "swarmlet").absolute()
+
+
 def _refuse_foreign(path: Path) -> None:
     """Raises PermissionError if another user owns a part of the path inside a world-writable directory."""
     trusted = {"0", str(os.geteuid()), os.environ.get("SUDO_UID")}

@@ -22,6 +22,7 @@ from requests.utils import DEFAULT_CA_BUNDLE_PATH
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.https.certificates.outside import OrderError, OrderLost, OrderRejected, Progress, RateLimited
+from swarmlet.util.authorities import client_context
 from swarmlet.util.retry_after import parse_retry_after
 
 TIMEOUT_SECONDS = 30
@@ -254,9 +255,7 @@ class _TrustingAdapter(HTTPAdapter):
 @lru_cache(maxsize=1)
 def _tls_context(roots_pem: str) -> ssl.SSLContext:
     """Builds a context that trusts these roots and the host's, or requests' bundle if the host has none."""
-    context = ssl.create_default_context()
-    # Since Python 3.13 that refuses many private roots.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context = client_context()
     if not context.get_ca_certs():
         context.load_verify_locations(DEFAULT_CA_BUNDLE_PATH)
     if roots_pem:

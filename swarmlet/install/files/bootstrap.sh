@@ -1,14 +1,15 @@
-# What `swarm init HOST`, `node add` and `node upgrade` run on a host, as root: `sh -s STEP [ARGUMENT...]`.
-# It gets Swarmlet there, in the directories that the Ansible roles use; `system install` does the rest.
-# The service runs a copy of it for the step `repair`.
-# Every step can be repeated. Lines that begin with "swarmlet:" are for the caller.
+# Installs a release on a host, as root: `sh bootstrap.sh STEP [ARGUMENT...]`. `swarm init HOST`, `node add`,
+# `node upgrade` and Ansible run its steps; by hand, `install` does all. It gets Swarmlet there, with its own
+# Python, and `system install` does the rest. Every step can be repeated.
+# Lines that begin with "swarmlet:" are for the caller.
 set -eu
 umask 022
-cd /
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin LC_ALL=C.UTF-8
-base=/opt/swarmlet
+script_folder=$(cd "$(dirname "$0")" 2>/dev/null && pwd) || true
+cd /
+base=${SWARMLET_DIRECTORY:-/opt/swarmlet}
 command=/usr/local/bin/swarmlet
-renewal_mark=/run/swarmlet-renewal-tried
+settings=/etc/default/swarmlet
 
 report() { printf 'swarmlet:%s=%s\n' "$1" "$2"; }
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -34,78 +35,50 @@ lock() {
   flock 9
 }
 
-python() {
-  for each in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do
-    if "$each" -c "import sys; $1; sys.exit(sys.version_info < (3, 11))" 2>/dev/null; then
-      echo "$each"
-      return
-    fi
-  done
+# PATH...: removes them, in one step each, so that what is half deleted never counts as installed.
+discard() {
+  trash=$(mktemp -d "$base/staging.XXXXXX")
+  for path; do [ ! -e "$path" ] || mv "$path" "$trash"; done
+  rm -rf "$trash"
 }
 
-# By the interpreter's real name: after an upgrade of the distribution, python3 is another version.
-make_environment() {
-  interpreter=$(python 'import ensurepip, venv')
-  [ -n "$interpreter" ] || fail "there is no Python 3.11 or newer with venv: install one"
-  real=$(readlink -f "$(command -v "$interpreter")")
-  quietly "$real" -m venv --without-pip "$1"
-  unpack_pip "$1" 2>/dev/null || quietly "$real" -m venv "$1"
-}
-
-# DIRECTORY: gives that environment the packages that venv would. venv takes seconds to compile all of them.
-unpack_pip() {
-  "$1/bin/python" -I - <<'END' || return
-import ensurepip, pathlib, shutil, sys, sysconfig, zipfile
-
-site = pathlib.Path(sysconfig.get_path("purelib"))
-folder = sysconfig.get_config_var("WHEEL_PKG_DIR") or pathlib.Path(ensurepip.__file__).with_name("_bundled")
-for name in ("pip", "setuptools") if sys.version_info < (3, 12) else ("pip",):
-    (wheel,) = pathlib.Path(folder).glob(f"{name}-*.whl")
-    for earlier in (*site.glob(name), *site.glob(f"{name}-*.dist-info")):
-        shutil.rmtree(earlier)
-    zipfile.ZipFile(wheel).extractall(site)
-END
-  write_program "$1" pip 'import runpy; runpy.run_module("pip", run_name="__main__")'
-}
-
-# DIRECTORY NAME CODE
-write_program() {
-  printf '#!%s/bin/python\n%s\n' "$1" "$3" >"$1/bin/$2"
-  chmod +x "$1/bin/$2"
-}
-
-# PROGRAM: whether it starts. It does not once the Python that it was installed for is gone.
+# PROGRAM
 starts() { "$1" --version >/dev/null 2>&1; }
-is_broken() { { [ -L "$command" ] || [ -e "$command" ]; } && ! starts "$command"; }
+is_installed() { [ -L "$command" ] || [ -e "$command" ]; }
+is_running() { systemctl is-active --quiet swarmlet.service || /etc/init.d/swarmlet status; } >/dev/null 2>&1
+needs_engine() { ! grep -Eqs '^[^#]*(--runtime[= ]process|--docker-host|DOCKER_HOST=)' "$settings"; }
 
-needs_engine() {
-  ! grep -Eqs '^[^#]*(--runtime[= ]process|--docker-host|DOCKER_HOST=)' /etc/default/swarmlet
+state_directory() {
+  directory=$(sed -n "s/^[^#]*--state-dir[= ] *\([^ \"']*\).*/\1/p" "$settings" 2>/dev/null | tail -n 1)
+  echo "${directory:-/var/lib/swarmlet}"
 }
 
-# Whether the distribution's own python3, installed or not, is older than 3.11.
-has_old_python() {
-  has python3 && return
-  # shellcheck source=/dev/null
-  case "$(. /etc/os-release && echo "$ID ${VERSION_ID:-}")" in
-    "debian 10" | "debian 11" | "ubuntu 20."* | "ubuntu 22."*) return 0 ;;
-    *) return 1 ;;
+# Fails, with the cause, unless a release can run here.
+check_platform() {
+  case $(uname -m) in
+    x86_64 | aarch64) ;;
+    *) fail "its processor is $(uname -m), and Swarmlet needs x86_64 or aarch64 (64-bit Arm)" ;;
   esac
+  libc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || fail "it has no glibc, and Swarmlet needs glibc 2.28 or newer"
+  [ "$(getconf LONG_BIT)" = 64 ] || fail "its system is a 32-bit one, and Swarmlet needs a 64-bit system"
+  [ "$(echo "$libc" | cut -d . -f 2)" -ge 28 ] ||
+    fail "it has $libc, and Swarmlet needs 2.28 or newer: use a newer system, such as Debian 13"
+  for program in tar gzip flock; do
+    has "$program" || fail "it lacks the program $program: install it"
+  done
 }
 
 check() {
   report system "$(uname -s)"
   report kernel "$(uname -r)"
-  # shellcheck source=/dev/null
-  report distribution "$(. /etc/os-release && echo "$PRETTY_NAME")"
+  report machine "$(uname -m)"
+  report unsupported "$(check_platform 2>&1)"
   report hostname "$(uname -n)"
   report addresses "$(hostname -I 2>/dev/null)"
-  report python "$(python pass)"
-  report venv "$(python 'import ensurepip, venv')"
   if has dockerd || [ -S /run/docker.sock ] || ! needs_engine; then report engine yes; fi
   if has dockerd && ! has docker; then report no_client yes; fi
   if has nft || ! needs_engine; then report nftables yes; fi
   if has apt-get; then report apt yes; fi
-  if [ -z "$(python pass)" ] && has_old_python; then report old_python yes; fi
   if needs_engine && ! has dockerd; then
     if [ -e /snap/bin/docker ]; then report snap yes; fi
     if docker --version 2>/dev/null | grep -qi podman; then report podman yes; fi
@@ -113,14 +86,18 @@ check() {
   if [ -e /etc/systemd/system/swarmlet.service ] || [ -e /etc/init.d/swarmlet ]; then
     [ -e /etc/sysctl.d/60-swarmlet.conf ] || report without_kernel_settings yes
   fi
-  if [ -e /var/lib/swarmlet/node.json ]; then report member yes; fi
-  if is_broken; then
+  membership=$(state_directory)/node.json node=
+  if [ -e "$membership" ]; then report member yes; fi
+  if has swarmlet; then
+    format='{{.Swarm.LocalNodeState}},{{.Swarm.NodeID}},{{with .Swarm.Cluster}}{{.ID}}{{end}}'
+    node=$(swarmlet -H unix:///run/swarmlet/swarmlet.sock system info --format "$format" 2>/dev/null) || node=
+    report node "$node"
+  fi
+  # Silence alone is no evidence: a daemon that runs may be busy, or listen elsewhere.
+  if is_installed && [ -z "$node" ] && { ! starts "$command" || ! is_running; }; then
     report broken yes
     report release "$(readlink "$base/current" | sed 's|.*/||')"
-    report node_id "$(sed -n 's/.*"node_id": "\([^"]*\)".*/\1/p' /var/lib/swarmlet/node.json 2>/dev/null)"
-  elif has swarmlet; then
-    format='{{.Swarm.LocalNodeState}},{{.Swarm.NodeID}},{{with .Swarm.Cluster}}{{.ID}}{{end}}'
-    report node "$(swarmlet -H unix:///run/swarmlet/swarmlet.sock system info --format "$format" 2>/dev/null)"
+    report node_id "$(sed -n 's/.*"node_id": "\([^"]*\)".*/\1/p' "$membership" 2>/dev/null)"
   fi
   if has docker && [ -S /run/docker.sock ]; then
     report docker_swarm "$(timeout 60 docker info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"
@@ -167,177 +144,127 @@ start_engine() {
   fi
 }
 
-# RELEASE: makes its environment, and reports which wheels fit it.
-prepare() {
-  lock
-  release=$base/releases/$1
-  if [ -e "$release/complete" ] && starts "$release/bin/swarmlet"; then
-    report complete yes
-    return
-  fi
-  rm -rf "$release"
-  make_environment "$release"
-  mkdir "$release/wheels"
-  # pip promises no such module, but takes a second to start.
-  tags=$("$release/bin/python" -c 'from pip._vendor.packaging import tags; print(*tags.sys_tags())' 2>/dev/null) ||
-    tags=$("$release/bin/python" -m pip debug --verbose 2>/dev/null | sed -n '/^Compatible tags/,$s/^  //p')
-  report tags "$(echo "$tags" | tr '\n' ' ')"
-  report python_version "$("$interpreter" -c 'import platform; print(platform.python_version())')"
-  report machine "$(uname -m)"
+# PART: prints the directory of one of a release's three parts, which is named as its archive is.
+location() {
+  case $1 in
+    swarmlet-*) echo "$base/releases/${1#swarmlet-}" ;;
+    *) echo "$base/layers/$1" ;;
+  esac
 }
 
-# RELEASE WHEEL [FLAG...]: installs it with what it needs, in the versions of `constraints.txt`.
+# PART...: reports those that the host lacks. If it has all, and they do not start, it needs them all again.
+missing() {
+  parts='' program=''
+  for part; do
+    [ -d "$(location "$part")" ] || parts="$parts $part"
+    case $part in swarmlet-*) program=$(location "$part")/bin/swarmlet ;; esac
+  done
+  [ -n "$parts" ] || "${program%/*}/python" -c 'import swarmlet.node.daemon' 2>/dev/null || parts=$*
+  report missing "$parts"
+}
+
+# Reports a new folder for archives, which `unpack` removes.
+stage() {
+  mkdir -p "$base"
+  report folder "$(mktemp -d "$base/staging.XXXXXX")"
+}
+
+# FOLDER: installs its archives beside the release that runs.
 unpack() {
-  lock
-  release=$base/releases/$1 wheel=$2
-  shift 2
-  pip_install --constraint "$release/wheels/constraints.txt" --find-links "$release/wheels" "$@" \
-    "$release/wheels/$wheel"
-  finish_release
-}
-
-# RELEASE [WHEEL]: installs the wheels that are there. They are copies of what pip has installed on the caller's
-# computer, in the tested versions: nothing is left to resolve, and pip would take five times as long.
-# With WHEEL, which is Swarmlet's own, they are all that it needs, and `unpack` does not follow.
-extract() {
-  lock
-  release=$base/releases/$1 wheel=${2:-}
-  quietly "$release/bin/python" -I - "$release"/wheels/*.whl <<'END'
-import sys, sysconfig, zipfile
-
-for wheel in sys.argv[1:]:
-    zipfile.ZipFile(wheel).extractall(sysconfig.get_path("purelib"))
-END
-  [ -n "$wheel" ] || return 0
-  write_program "$release" swarmlet 'from swarmlet.__main__ import main; main()'
-  compile_code
-  finish_release
-}
-
-finish_release() {
-  # For `repair`: Swarmlet's own wheel, and the tested versions for every Python.
-  mkdir -p "$release/source"
-  cp "$release/wheels/$wheel" "$release/source/"
-  cp "$release"/lib/python*/site-packages/swarmlet/install/files/requirements.txt "$release/source/"
-  rm -r "$release/wheels"
-  mark_complete
-}
-
-pip_install() {
-  quietly "$release/bin/python" -m pip install --quiet --disable-pip-version-check --no-cache-dir \
-    --only-binary=grpcio,cryptography --retries 2 --no-compile "$@"
-  compile_code
-}
-
-# pip would compile every file, though most are never imported. The daemon compiles the libraries that it starts
-# with. This is for what it loads later, and for the commands of users who may not write here.
-compile_code() {
-  for each in "$release"/lib/python*/site-packages; do
-    "$release/bin/python" -m compileall -q "$each/swarmlet" "$each/aiohttp" "$each/yaml" >/dev/null || true
+  check_platform
+  for archive in "$1"/python-*.tar.gz; do
+    case ${archive##*/} in
+      *-"$(uname -m)"-* | 'python-*'*) ;;
+      *) fail "${archive##*/} is for another processor: make the bundle with --arch $(uname -m)" ;;
+    esac
   done
-}
-
-mark_complete() {
-  # Before the mark: after a power failure it must not stand for files that are empty.
-  sync -f "$release"
-  touch "$release/complete"
-}
-
-# PAUSE: before the daemon starts. If that cannot, installs its release again, for the host's present Python.
-# A failure takes PAUSE seconds more, since systemd tries again at once.
-repair() {
-  if ! is_broken; then
-    follow_python
-    return
-  fi
-  echo "Swarmlet does not start, probably because the host's Python has changed:" \
-    "$("$command" --version 2>&1 | tail -n 1)"
-  release=$(readlink -f "$base/current" || true)
-  if [ -e "$release/source/requirements.txt" ]; then
-    echo "Installing it again, with the dependencies from this host's package index."
-    # A process of its own: in a condition, `set -e` would not end it at the first failure.
-    if sh "$0" reinstall "$release" && ! is_broken; then
-      echo "Swarmlet was installed again."
-      return
+  lock
+  mkdir -p "$base/layers" "$base/releases"
+  for archive in "$1"/*.tar.gz; do
+    target=$(location "$(basename "$archive" .tar.gz)")
+    staging=$(mktemp -d "$base/staging.XXXXXX")
+    if ! quietly tar -xzf "$archive" -C "$staging"; then
+      rm -rf "$staging"
+      fail "cannot unpack ${archive##*/} in $base"
     fi
-  fi
-  echo 'To bring this node back, run "swarmlet node upgrade USER@HOST" on the computer that manages the swarm.'
-  echo 'With Ansible, run upgrade.yml. If it was installed by hand, install it again in a new virtual environment.'
-  exec sleep "$1"
-}
-
-# DIRECTORY: of a release. Its packages for the former Python stay until those for the present one are there.
-reinstall() {
-  lock
-  release=$1
-  is_broken || return 0
-  [ -e "$release/source/requirements.txt" ] || fail "$release is being replaced"
-  rm -f "$release/complete" "$release"/bin/python*
-  make_environment "$release"
-  install_from_source --force-reinstall
-  present=$("$release/bin/python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
-  for each in "$release"/lib/python*; do
-    [ "${each##*/}" = "$present" ] || rm -rf "$each"
+    [ ! -e "$staging/pyvenv.cfg" ] || sed -i "1s|/opt/swarmlet|$base|" "$staging/pyvenv.cfg" "$staging/bin/swarmlet"
+    # After a power failure, the directory must not stand for files that are empty.
+    sync -f "$staging"
+    discard "$target"
+    mv "$staging" "$target"
   done
-  mark_complete
+  case $1 in "$base"/staging.*) rm -rf "$1" ;; esac
 }
 
-install_from_source() { pip_install "$@" --constraint "$release/source/requirements.txt" "$release"/source/*.whl; }
-
-# PROGRAM: prints 13 for Python 3.13, and 0 if it does not run.
-minor_version() { "$1" -S -c 'import sys; print(sys.version_info[1])' 2>/dev/null || echo 0; }
-
-# Debian keeps its former Python after an upgrade, until `apt autoremove` takes it from under the running daemon.
-# So a release that still starts is installed again too, if python3 is newer than its own.
-follow_python() {
-  release=$(readlink -f "$base/current" || true)
-  [ -e "$release/source/requirements.txt" ] || return 0
-  newest=$(minor_version python3)
-  [ "$newest" -gt "$(minor_version "$release/bin/python")" ] || return 0
-  # The daemon waits meanwhile. So this is tried once after a boot, and not while `activate` restarts the daemon.
-  if [ -e "$renewal_mark" ] || ! flock -n "$base/lock" true; then return; fi
-  touch "$renewal_mark"
-  echo "The host has Python 3.$newest now. Installing Swarmlet for it, with the dependencies from its package index."
-  if timeout 200 sh "$0" renew "$release" "$newest"; then
-    echo "Swarmlet was installed again."
-    return
-  fi
-  echo 'That has failed, so Swarmlet keeps using the former Python, which "apt autoremove" would remove.'
-  echo 'Drain this node, run "apt autoremove", and reboot. If the node stays Down, run "swarmlet node upgrade".'
-}
-
-# DIRECTORY MINOR: installs that release for python3 beside itself, so that a failure leaves it working.
-renew() {
-  lock
-  python3 -c 'import ensurepip, venv' 2>/dev/null || fail "python3 has no venv: install the package python3-venv"
-  release=${1%.python3.*}.python3.$2
-  rm -rf "$release"
-  make_environment "$release"
-  cp -r "$1/source" "$release/"
-  install_from_source
-  starts "$release/bin/swarmlet" || fail "Swarmlet does not start with Python 3.$2"
-  mark_complete
-  ln -sfn "releases/${release##*/}" "$base/current"
-}
-
-# RELEASE [FLAG...]: has the service run it, and removes the releases from before the last one.
+# RELEASE [FLAG...]: has the service run it, by `system install` with these flags.
 activate() {
   lock
-  name=$1 before=$(readlink "$base/current" || true)
+  release=releases/$1 previous=$(readlink "$base/current" || true)
+  # Of an installation by hand too, which has no link `current`.
+  previous_program=$(readlink "$command" || true)
   shift
-  if [ "$before" != "releases/$name" ]; then
+  case " $* " in *" --dry-run "*) exec "$base/$release/bin/swarmlet" system install "$@" ;; esac
+  if [ "$previous" != "$release" ]; then
     # If the installer would refuse this host, the release that runs stays.
-    [ -z "$before" ] || quietly "$base/releases/$name/bin/swarmlet" system install --dry-run "$@"
-    ln -sfn "releases/$name" "$base/current"
-    for each in "$base"/releases/*; do
-      case "releases/${each##*/}" in "releases/$name" | "$before") ;; *) rm -rf "$each" ;; esac
-    done
+    quietly "$base/$release/bin/swarmlet" system install --dry-run "$@"
+    [ -L "$base/good" ] || [ -z "$previous" ] || ln -s "$previous" "$base/good"
+    ln -sfn "$release" "$base/current"
   fi
-  output=$("$base/current/bin/swarmlet" system install "$@")
-  case "$output" in "Nothing to change"*) return ;; esac
-  # What the daemon has just compiled must not be cut short by a power failure.
-  sync -f "$base"
-  report changed yes
+  # A daemon records its version there before it writes anything else.
+  version_file=$(state_directory)/version.json
+  last_writer=$(cat "$version_file" 2>/dev/null || true)
+  if ! output=$("$base/current/bin/swarmlet" system install "$@" 2>"$base/errors"); then
+    outcome=$(deselect "$@")
+    fail "$(cat "$base/errors")$outcome"
+  fi
+  prune
+  cat "$base/errors" >&2
+  echo "$output"
+  case "$output" in "Nothing to change"*) ;; *) report changed yes ;; esac
+}
+
+# [FLAG...]: after `activate` has failed, returns to the previous release if that is safe. Prints the outcome.
+deselect() {
+  [ "$previous" != "$release" ] && [ -n "$previous$previous_program" ] || return 0
+  if [ "$(cat "$version_file" 2>/dev/null)" != "$last_writer" ]; then
+    printf '\nThe new release stays selected, because it has opened the state of this node.'
+    return
+  fi
+  if [ -n "$previous" ]; then
+    ln -sfn "$previous" "$base/current"
+    previous_program=$base/current/bin/swarmlet
+  else
+    rm "$base/current"
+  fi
+  if errors=$(quietly "$previous_program" system install "$@" 2>&1); then
+    printf '\nThe previous release runs again.'
+  else
+    printf '\nThe previous release is selected again, but does not start either: %s' "$errors"
+  fi
+}
+
+# After `release` has started for the first time: keeps it, the last one that started before it, and their layers.
+prune() {
+  last_good=$(readlink "$base/good" || true)
+  [ "$last_good" != "$release" ] || return 0
+  for path in "$base"/releases/*; do
+    case ${path#"$base"/} in "$release" | "$last_good") ;; *) discard "$path" ;; esac
+  done
+  for path in "$base"/layers/*; do
+    grep -Fqsx "${path##*/}" "$base"/releases/*/layers || discard "$path"
+  done
+  discard "$base"/staging.* "$base/wheels"
+  ln -sfn "$release" "$base/good"
+}
+
+# [FLAG...]: installs the release in this script's folder, which `swarmlet system bundle` has made.
+install() {
+  report() { :; }
+  [ "$(id -u)" = 0 ] || fail "this changes the host: run it as root"
+  archive=$(ls "$script_folder"/swarmlet-*.tar.gz)
+  name=$(basename "$archive" .tar.gz)
+  (unpack "$script_folder")
+  activate "${name#swarmlet-}" "$@"
 }
 
 # A host that is a container has the boot id of another's kernel, but a first process of its own.
@@ -354,7 +281,7 @@ end_boot() {
   fi
 }
 
-# [FLAG...]: undoes `activate` and `prepare`, and reports what is left.
+# [FLAG...]: undoes `activate` and `unpack`, and reports what is left.
 uninstall() {
   lock
   # After an interrupted run the link in the PATH may be gone.
@@ -364,8 +291,9 @@ uninstall() {
     starts "$program" || fail 'Swarmlet does not start there: first run "swarmlet node upgrade USER@HOST"'
     output=$("$program" system uninstall "$@")
   fi
-  rm -f "$base/current"
-  rm -rf "$base/releases" "$base/lock"
+  rm -f "$base/current" "$base/good" "$base/errors"
+  discard "$base/releases" "$base/layers" "$base"/staging.*
+  rm "$base/lock"
   rmdir --ignore-fail-on-non-empty "$base"
   named=$(echo "${output:-}" | sed -n 's/^Kept //p')
   report kept "$(ls -d $named /var/lib/swarmlet "$base" 2>/dev/null | uniq | tr '\n' ' ')"

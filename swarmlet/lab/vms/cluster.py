@@ -15,11 +15,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.lab import engines, images, pidfiles, processes
 from swarmlet.lab import layout as layouts
-from swarmlet.lab.locks import locked
 from swarmlet.lab.view import AlreadyRunning, ClusterView
 from swarmlet.lab.vms import ports, qemu, resources
 from swarmlet.lab.vms.machine import Machine
 from swarmlet.lab.vms.switch import Switch
+from swarmlet.util.directory_lock import locked
 
 _DAEMON_TIMEOUT_SECONDS = 60.0
 _FORWARDER = f"{layouts.VMS}/forwarder"

@@ -10,9 +10,9 @@ import subprocess
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.install import wheels
-from swarmlet.lab.locks import locked
+from swarmlet.install.release.parts import release_name
 from swarmlet.lab.vms.qemu import IMAGE_TOOL
+from swarmlet.util.directory_lock import locked
 
 _SIZE_BYTES_MIN = 20 << 30
 """As a machine sees its disk. The file grows only with what is written."""
@@ -47,7 +47,7 @@ def installed_path(image: Path, cache: Path) -> Path:
     """Returns the cache path for the disk that has this exact Swarmlet installed on `image`."""
     image_status = image.stat()
     key = hashlib.sha256(
-        f"{image} {image_status.st_size} {image_status.st_mtime_ns}".encode() + wheels.own_wheel().content
+        f"{image} {image_status.st_size} {image_status.st_mtime_ns} {release_name()}".encode()
     )
     return cache / f"installed-{key.hexdigest()[:16]}.qcow2"
 

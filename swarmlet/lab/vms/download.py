@@ -14,7 +14,8 @@ from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.lab.locks import locked
+from swarmlet.util.directory_lock import locked
+from swarmlet.util.files import user_cache
 
 # Dated folders are removed after some months.
 _DEBIAN = "https://cloud.debian.org/images/cloud/trixie/latest/debian-13-genericcloud-{}.qcow2"
@@ -32,7 +33,7 @@ def debian_url(architecture: str) -> str:
 
 
 def cache_directory() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "swarmlet", "vms").absolute()
+    return user_cache() / "vms"
 
 
 def fetch(source: str, cache: Path) -> Path:

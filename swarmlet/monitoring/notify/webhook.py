@@ -4,7 +4,6 @@ import asyncio
 import html
 import json
 import os
-import ssl
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -16,6 +15,7 @@ import aiohttp
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL
+from swarmlet.util.authorities import client_context
 from swarmlet.util.plurals import counted, ellipsis
 from swarmlet.util.retry_after import parse_retry_after
 
@@ -91,9 +91,7 @@ async def post(url: str, body: dict[str, Any]) -> None:
     data = json.dumps(body, ensure_ascii=False).encode()
     try:
         # Read anew, so that an authority that was added to the host counts without a restart.
-        trust = await asyncio.to_thread(ssl.create_default_context)
-        # Since Python 3.13 that refuses many private roots.
-        trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        trust = await asyncio.to_thread(client_context)
         async with (
             aiohttp.ClientSession(timeout=timeout, trust_env=True) as session,
             # A redirect would turn it into a GET, whose success means nothing.

@@ -35,6 +35,11 @@ passphrase_flag = click.option(
 )
 
 _LAZY_COMMANDS = {
+    "bundle": Lazy(
+        "swarmlet.cli.commands.system.bundle",
+        "bundle",
+        "Write this release to a folder, to install it by hand",
+    ),
     "df": Lazy("swarmlet.cli.commands.system.disk_usage", "df", "Show disk usage of every node"),
     "events": Lazy("swarmlet.cli.commands.system.events", "events", "Get real time events from the swarm"),
     "install": Lazy(

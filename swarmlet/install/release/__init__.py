@@ -1,0 +1,6 @@
+"""Builds a release: all that a server needs to run this Swarmlet, including its Python.
+
+`lock` names the files, `downloads` fetches and verifies them, `layout` unpacks them, and `parts` makes the
+archives that `files/bootstrap.sh` installs. This runs on the user's computer, which need not be Linux, and
+never runs what it unpacks. So any computer can build for any server.
+"""
