@@ -37,7 +37,7 @@ def root(release: str = "") -> Path | None:
         fcntl.flock(lock, fcntl.LOCK_SH)
     if not directory.exists():
         raise FailedPrecondition(f"there is no {directory}; `tools/debian_root.sh {directory.name}` makes it")
-    _prepare(directory)
+    _prepare()
     return directory
 
 
@@ -58,10 +58,9 @@ def python() -> str:
 
 
 @functools.cache
-def _prepare(directory: Path) -> None:
-    """The first time, this installs and compiles packages, which takes longer than a test gives `lab up`."""
-    rootfs.prepare(directory)
-    rootfs.compile_package(directory)
+def _prepare() -> None:
+    """The first time, this builds the release, which takes longer than a test gives `lab up`."""
+    rootfs.prepare()
 
 
 def _directory(release: str) -> Path | None:

@@ -5,18 +5,17 @@
 #   tools/debian_cloud_image.sh            prints where it is, and makes it first if there is none
 #   tools/debian_cloud_image.sh prepared   the same with the packages that an installation adds, to save time
 #
-# Unlike Debian's, it needs no network: apt and pip install from /srv, cloud-init looks only for a NoCloud
+# Unlike Debian's, it needs no network: apt installs from /srv, cloud-init looks only for a NoCloud
 # seed, and nothing asks for the time or for updates. It has no AppArmor, whose profiles take minutes to
 # compile under emulation. SHA512SUMS lies beside it, as on Debian's server.
 #
-# It is kept outside of the checkout, for every user to read, and made anew when this file or the tested
-# versions change. Making it needs root, debootstrap, fdisk, mtools and qemu-utils.
+# It is kept outside of the checkout, for every user to read, and made anew when this file
+# changes. Making it needs root, debootstrap, fdisk, mtools and qemu-utils.
 set -eu
 umask 022
 export LC_ALL=C DEBIAN_FRONTEND=noninteractive
 kind=${1:-plain}
-requirements=$(dirname "$0")/../swarmlet/install/files/requirements.txt
-cache=/var/cache/swarmlet/cloud/$(cat "$0" "$requirements" | sha256sum | cut -c 1-12)
+cache=/var/cache/swarmlet/cloud/$(sha256sum <"$0" | cut -c 1-12)
 name=debian-13-genericcloud-amd64.qcow2
 image=$cache/$kind/$name
 root=$cache/root
@@ -25,7 +24,7 @@ included="ca-certificates cloud-guest-utils cloud-init curl dbus dosfstools
   e2fsprogs grub-efi-amd64-bin grub-pc-bin iproute2 iputils-ping less libpam-systemd linux-image-cloud-amd64
   netplan.io openssh-server procps python3-apt sudo systemd-resolved systemd-sysv udev zstd"
 # What the installer and the Ansible roles ask for.
-offered="docker.io docker-cli iptables nftables python3-venv"
+offered="docker.io docker-cli iptables nftables"
 # In sectors. Debian's layout: the root is partition 1, and the last on the disk, so that it can grow.
 bios_start=2048 efi_start=8192 root_start=262144 root_end=6289408
 
@@ -60,11 +59,10 @@ make_root() {
   unshare --mount debootstrap --variant=minbase trixie "$root" "$(mirror)"
   # All at once, while there is a name server: the package of systemd-resolved replaces it.
   inside apt-get install -y --no-install-recommends --download-only $included $offered busybox-static
-  mkdir -p "$root/srv/packages" "$root/srv/wheels"
+  mkdir -p "$root/srv/packages"
   cp "$root"/var/cache/apt/archives/*.deb "$root/srv/packages"
   offer_packages
   install_packages $included
-  offer_wheels
   configure
 }
 
@@ -79,24 +77,6 @@ offer_packages() {
   cat >"$root/etc/apt/apt.conf.d/90offline" <<END
 Dir::Etc::SourceList "/srv/packages/sources.list";
 Dir::Etc::SourceParts "/dev/null";
-END
-}
-
-# By the guest's Python, with this machine's network and settings of pip.
-offer_wheels() {
-  mkdir "$cache/pip"
-  dpkg-deb -x "$root"/srv/packages/python3-pip-whl_*.deb "$cache/pip"
-  unshare --mount sh -c 'mount --bind "$0" /usr && exec "$@"' "$root/usr" \
-    /usr/bin/python3 "$(echo "$cache"/pip/usr/share/python-wheels/pip-*.whl)/pip" \
-    wheel --wheel-dir "$root/srv/wheels" --requirement "$requirements"
-  cat >"$root/etc/pip.conf" <<END
-[global]
-no-index = true
-find-links = /srv/wheels
-disable-pip-version-check = true
-[install]
-# Python compiles what it imports, which is a small part.
-compile = false
 END
 }
 
@@ -173,13 +153,13 @@ END
 }
 
 make_images() {
-  rm -rf "$root" "$cache/pip"
+  rm -rf "$root"
   make_root
   make_disk plain
   # shellcheck disable=SC2086 # a list of packages
   install_packages $offered
   make_disk prepared
-  rm -rf "$root" "$cache/pip" "$cache/disk"
+  rm -rf "$root" "$cache/disk"
 }
 
 case $kind in plain | prepared) ;; *) fail "usage: $0 [prepared]" ;; esac

@@ -11,7 +11,7 @@ or a power failure. Nothing here is imported by the product itself.
     partitions    cutting a node off the network
     hosts         namespaces as hosts, each with its engine, and the switch between them
     hostinit      the first process of such a host
-    rootfs        root file systems of other Debians for hosts, and Swarmlet for their Python
+    rootfs        root file systems of other Debians for hosts, and the release that they run
     hostroot      how a host gets such a root file system
     mounts        mounts, as the kernel makes them
     engines       whether an engine answers, and loading images into it

@@ -173,7 +173,7 @@ class SeparateHosts:
             before_engine=[sockets] if self._has_engines else [],
             services=[daemon],
             plugged=not (node.directory / _CUT_FILE).exists(),
-            root=rootfs.prepare(self._layout.root) if self._layout.root else None,
+            root=self._layout.root,
             engine=self._has_engines,
         )
 

@@ -313,8 +313,7 @@ async def up(
     if chosen == "docker" and not hosts:
         layout.engine_url = engine_url()
     if root is not None:
-        await asyncio.to_thread(rootfs.prepare, root)
-        await asyncio.to_thread(rootfs.compile_package, root)
+        await asyncio.to_thread(rootfs.prepare)
     with contextlib.ExitStack() as stack:
         if hosts:
             # Until the switch has made its route, another lab could choose the same network.

@@ -1,8 +1,8 @@
-"""Gives a host the root of another Debian: `python -m swarmlet.lab.hostroot HOST ROOT ENVIRONMENT`.
+"""Gives a host the root of another Debian: `python -m swarmlet.lab.hostroot HOST ROOT LAYERS`.
 
 Started by `hosts` in the host's namespaces, instead of `hostinit`, which it then executes with the
-Python of that Debian. HOST is the host's directory, ENVIRONMENT the one that `rootfs` made for ROOT.
-The host never writes to ROOT, ENVIRONMENT or this package: its changes are kept in HOST.
+host's own release. HOST is the host's directory, and LAYERS has that release's interpreter and libraries.
+The host never writes to ROOT or LAYERS: its changes are kept in HOST.
 
 Of the machine it sees the devices, /tmp and the lab's directory, each at its own path.
 """
@@ -12,18 +12,18 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-import swarmlet
+from swarmlet.install.release.layout import BASE
 from swarmlet.lab import mounts
 
-INSTALLATION = "/opt/swarmlet"
-"""The host's own installation of Swarmlet, with its Python environment."""
-PACKAGE = "source/swarmlet"
-"""The package in it, which is the one that made the host."""
+INSTALLATION = f"{BASE}/current"
+"""The host's release of Swarmlet, with its Python."""
+INSTALLATION_CHANGES = Path("installation/changes")
+"""In the host's directory: what it has below `BASE` besides the layers."""
 PATH = f"{INSTALLATION}/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _TMP = Path("/tmp")
 
 
-def enter(host: Path, root: Path, environment: Path) -> None:
+def enter(host: Path, root: Path, layers: Path) -> None:
     """Mounts the host's root file system, and changes into it. Raises OSError."""
     top = _overlay(root, host)
     mounts.mount("proc", top / "proc")
@@ -32,10 +32,7 @@ def enter(host: Path, root: Path, environment: Path) -> None:
     lab = host.parent
     for directory in (_TMP,) if lab.is_relative_to(_TMP) else (_TMP, lab):
         _bind_into_root(directory, top, directory)
-    _bind_into_root(_overlay(environment, host / "environment"), top, Path(INSTALLATION))
-    _bind_into_root(
-        _overlay(Path(swarmlet.__file__).parent, host / "package"), top, Path(INSTALLATION, PACKAGE)
-    )
+    _bind_into_root(_overlay(layers, host / INSTALLATION_CHANGES.parent), top, Path(BASE))
     mounts.change_root(top)
 
 
@@ -58,11 +55,11 @@ def _bind_into_root(source: Path, top: Path, path: Path) -> None:
     mounts.bind(source, target, below=False)
 
 
-def main(host: str, root: str, environment: str) -> NoReturn:
+def main(host: str, root: str, layers: str) -> NoReturn:
     """Changes into the host's root file system, and executes `hostinit` there."""
     mounts.require_first_process()
     try:
-        enter(Path(host), Path(root), Path(environment))
+        enter(Path(host), Path(root), Path(layers))
     except OSError as error:
         raise SystemExit(f"cannot make {root} the root of a host: {error}") from error
     # As after a boot: nothing from the environment in which the host was made, except for the lab's markers.

@@ -26,10 +26,10 @@ from ipaddress import IPv4Network, IPv6Address
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, PermissionDenied, Unavailable
-from swarmlet.lab import hostroot, layout, processes
+from swarmlet.lab import hostroot, layout, processes, rootfs
 from swarmlet.lab.engines import engine_responds
 from swarmlet.lab.hostinit import BOOTED_FILE, Plan, Service
-from swarmlet.lab.rootfs import ENGINE_PROGRAMS, Root
+from swarmlet.lab.rootfs import ENGINE_PROGRAMS
 
 PROGRAMS = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
 """Programs that the machine needs to make hosts, each with its Debian package."""
@@ -157,7 +157,7 @@ def boot(
     before_engine: Sequence[Service] = (),
     services: Sequence[Service] = (),
     plugged: bool = True,
-    root: Root | None = None,
+    root: Path | None = None,
     engine: bool = True,
 ) -> subprocess.Popen[bytes]:
     """Starts a host; returns, once its engine answers, a process that ends with the host.
@@ -177,8 +177,9 @@ def boot(
     if root is None:
         command += [sys.executable, "-m", "swarmlet.lab.hostinit", str(host.directory)]
     else:
+        rootfs.install(host.directory / hostroot.INSTALLATION_CHANGES)
         rooted = [sys.executable, "-m", "swarmlet.lab.hostroot"]
-        command += [*rooted, *map(str, (host.directory, root.directory, root.environment))]
+        command += [*rooted, *map(str, (host.directory, root, rootfs.CACHE))]
     process = processes.spawn(command, log=log, environment=environment, group=None, pipes=True)
     try:
         _await_line(process, log)

@@ -1,41 +1,24 @@
-"""Root file systems of other Debians for hosts: checks them, and installs Swarmlet for their Python.
+"""Root file systems of other Debians for hosts: checks them, and gives hosts the release that servers get.
 
-A root is never written to. The environment that Swarmlet needs there, with all packages for that
-Debian's Python, is in `CACHE`: made once, and used by every lab and every root with the same
-Python. It does not contain the package `swarmlet` itself: hosts use the one that made them.
-
-Needs root, and for a new environment what `pip install` needs. Blocking.
+A root is never written to. The release's interpreter and libraries are unpacked once, in `CACHE`, for all
+labs. Each host has its own copy of Swarmlet. Needs root. Blocking.
 """
 
-import fcntl
-import hashlib
 import os
-import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
-import swarmlet
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.install.wheels import dependencies
-from swarmlet.lab import hostroot
+from swarmlet.install.release.layout import BASE
+from swarmlet.install.release.parts import Part, parts_for
+from swarmlet.util.directory_lock import locked
 
-CACHE = Path("/var/cache/swarmlet/lab")
-PYTHON_MIN = (3, 11)
+CACHE = Path("/var/cache/swarmlet/lab/installation")
 ENGINE_PROGRAMS = {"dockerd": "docker.io", "containerd": "containerd", "iptables": "iptables"}
 """Programs that an engine needs, each with its Debian package."""
 _PROGRAM_DIRECTORIES = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin")
-_DEBOOTSTRAP_ADVICE = "`debootstrap --include=docker.io,iptables,python3-venv trixie {directory}` makes one"
-_PYTHON_PROBE = "import sys; print(*sys.version_info[:2]); import ensurepip, venv"
-_COMPLETE = "complete"
-
-
-@dataclass(frozen=True)
-class Root:
-    directory: Path
-    environment: Path
+_DEBOOTSTRAP_ADVICE = "`debootstrap --include=docker.io,iptables trixie {directory}` makes one"
 
 
 def has_engine(directory: Path) -> bool:
@@ -58,98 +41,48 @@ def has_engine(directory: Path) -> bool:
     return not missing
 
 
-def prepare(directory: Path) -> Root:
-    """The root with an environment for its Python; a missing one is made in under a minute.
+def prepare() -> None:
+    """Builds the release, and unpacks its layers in `CACHE`. The first time, that takes about a minute.
 
-    Raises FailedPrecondition with what the root lacks, or with the error of `pip`.
+    Raises SwarmletError.
     """
-    python = _python_of(directory)
-    requirements = sorted(dependencies())
-    name = hashlib.sha256("\n".join(requirements).encode()).hexdigest()[:12]
-    environment = CACHE / f"python{python}-{name}"
+    *layers, release = parts_for(os.uname().machine)
     try:
         CACHE.mkdir(parents=True, exist_ok=True)
-        with (CACHE / "lock").open("a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            if not (environment / _COMPLETE).exists():
-                _make_environment(directory, environment, requirements)
+        with locked(CACHE):
+            for layer in layers:
+                _unpack(layer, CACHE)
+        release.archive()
     except OSError as error:
-        raise FailedPrecondition(f"cannot make a Python environment for hosts: {error}") from error
-    return Root(directory, environment)
+        raise FailedPrecondition(f"cannot prepare Swarmlet for hosts: {error}") from error
 
 
-def compile_package(directory: Path) -> None:
-    """Caches the bytecode of this package for the root's Python, if the package is writable.
+def install(changes: Path) -> None:
+    """Puts this release into the directory that holds a host's changes to `CACHE`, and selects it.
 
-    A host keeps its changes to itself, so otherwise each would compile the package again.
+    Raises SwarmletError or OSError.
     """
-    _run(directory, ["/usr/bin/python3", "-m", "compileall", "-q", str(Path(swarmlet.__file__).parent)])
+    prepare()
+    *_, release = parts_for(os.uname().machine)
+    _unpack(release, changes)
+    (changes / "current").unlink(missing_ok=True)
+    (changes / "current").symlink_to(release.location.relative_to(BASE))
+
+
+def _unpack(part: Part, base: Path) -> None:
+    """Unpacks the part at its place below `base`, unless it is there."""
+    target = base / part.location.relative_to(BASE)
+    if target.exists():
+        return
+    staging = target.with_name(f"{target.name}.partial")
+    staging.mkdir(parents=True, exist_ok=True)
+    archive = part.archive(lambda text: print(text, file=sys.stderr))
+    result = subprocess.run(["tar", "-xzC", staging], input=archive, capture_output=True, check=False)
+    if result.returncode != 0:
+        raise OSError(result.stderr.decode(errors="replace").strip())
+    staging.rename(target)
 
 
 def _has_program(directory: Path, program: str) -> bool:
     # Not `exists`: seen from here, a symlink to an absolute path leads out of the root.
     return any(os.path.lexists(directory / subdirectory / program) for subdirectory in _PROGRAM_DIRECTORIES)
-
-
-def _python_of(directory: Path) -> str:
-    """Returns the version of the root's Python, such as 3.13. Raises FailedPrecondition if it is unusable."""
-    desired = ".".join(map(str, PYTHON_MIN))
-    if not _has_program(directory, "python3"):
-        raise FailedPrecondition(
-            f"{directory} has no Python, and Swarmlet needs {desired} or newer; "
-            f"`chroot {directory} apt-get install python3-venv` adds it"
-        )
-    result = _run(directory, ["/usr/bin/python3", "-c", _PYTHON_PROBE])
-    output = tuple(map(int, result.stdout.split()))
-    if output and output < PYTHON_MIN:
-        version = ".".join(map(str, output))
-        raise FailedPrecondition(f"{directory} has Python {version}, and Swarmlet needs {desired} or newer")
-    if result.returncode != 0:
-        lacks = "ModuleNotFoundError" in result.stderr
-        hint = f"; `chroot {directory} apt-get install python3-venv` adds what it lacks" if lacks else ""
-        raise FailedPrecondition(f"the Python of {directory} does not work: {_last_error_line(result)}{hint}")
-    return ".".join(map(str, output))
-
-
-def _make_environment(directory: Path, environment: Path, requirements: Sequence[str]) -> None:
-    """Creates a virtual environment for the root's Python, with the requirements and a `swarmlet` script."""
-    print(f"installing what Swarmlet needs on {directory}, once", file=sys.stderr)
-    shutil.rmtree(environment, ignore_errors=True)
-    python = str(environment / "bin/python")
-    for command in (
-        ["/usr/bin/python3", "-m", "venv", str(environment)],
-        [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *requirements],
-    ):
-        result = _run(directory, command)
-        if result.returncode != 0:
-            raise FailedPrecondition(
-                f"cannot install Swarmlet for the Python of {directory}: {_last_error_line(result)}"
-            )
-    (environment / hostroot.PACKAGE).mkdir(parents=True)
-    (packages,) = environment.glob("lib/python3*/site-packages")
-    (packages / "swarmlet.pth").write_text(f"{hostroot.INSTALLATION}/{Path(hostroot.PACKAGE).parent}\n")
-    program = environment / "bin/swarmlet"
-    program.write_text(
-        f"#!{hostroot.INSTALLATION}/bin/python\nfrom swarmlet.__main__ import main\n\nmain()\n"
-    )
-    program.chmod(0o755)
-    (environment / _COMPLETE).touch()
-
-
-def _run(directory: Path, command: Sequence[str]) -> subprocess.CompletedProcess[str]:
-    """Runs a program of the root on this machine, with its network and settings: only /usr is the root's."""
-    inside = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /usr && exec "$@"', str(directory / "usr")]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    return subprocess.run(
-        [*inside, *command],
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        errors="replace",
-        check=False,
-    )
-
-
-def _last_error_line(result: subprocess.CompletedProcess[str]) -> str:
-    return (result.stderr.strip() or f"status {result.returncode}").splitlines()[-1]

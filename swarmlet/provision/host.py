@@ -140,7 +140,10 @@ class Host:
                 self.membership = node
 
     def check_new(self) -> None:
-        """Raises StepFailed unless the host meets the requirements for a new node, and its release is built."""
+        """Checks that the host meets the requirements for a new node, and builds its release.
+
+        Raises StepFailed.
+        """
         with self.step("check the host"):
             kernel = self._facts["kernel"]
             if tuple(map(int, re.findall(r"\d+", kernel)[:2])) < (5, 3):

@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts, processes, rootfs
+from swarmlet.lab import hosts, processes
 from tests import debians
 from tests.clusters.prerequisites import PeerMissing
 
@@ -113,7 +113,7 @@ class Swarm:
                 self.switch,
                 os.environ,
                 log=log,
-                root=self._root and rootfs.prepare(self._root),
+                root=self._root,
             )
         except SwarmletError as error:
             raise PeerMissing(error.message) from error

@@ -1,6 +1,7 @@
 """A computer with nothing but Swarmlet and ssh, and the servers that it reaches."""
 
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -8,8 +9,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from swarmlet.install import wheels
+from swarmlet import version
 from tests.deploy.machines import Machines
+from tests.deploy.wheels import build_wheel
+from tests.documentation import ROOT
+from tests.released import sources
 from tests.sshd import Laptop
 
 # The machines share their kernel with this one.
@@ -20,18 +24,36 @@ class Client(Laptop):
     def __init__(self, directory: Path, machines: Machines) -> None:
         super().__init__(directory, machines.key)
         self.machines = machines
-        self.program = self.install("installed", wheels.own_wheel())
+        self.program = self.install("installed")
 
-    def install(self, name: str, wheel: wheels.Wheel) -> Path:
-        """Returns the program. The dependencies are this environment's: installing them takes a minute."""
-        home = self.directory / name
-        (self.directory / wheel.name).write_bytes(wheel.content)
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", home], check=True)
+    def install(self, name: str, number: str = "") -> Path:
+        """Installs a copy of the checkout, with its own version or as `number`. Returns the program."""
+        site = self._make_environment(name)
+        shutil.copytree(ROOT / "swarmlet", site / "swarmlet")
+        number = number or version.current()
+        (site / f"swarmlet-{number}.dist-info").mkdir()
+        (site / f"swarmlet-{number}.dist-info/METADATA").write_text(f"Name: swarmlet\nVersion: {number}\n")
+        program = self.directory / name / "bin/swarmlet"
+        program.write_text(f"#!{program.with_name('python')}\nfrom swarmlet.__main__ import main\nmain()\n")
+        program.chmod(0o755)
+        return program
+
+    def install_release(self, commit: str) -> Path:
+        """Installs an earlier release from its wheel, and returns the program."""
+        self._make_environment(commit)
+        home = self.directory / commit
+        sources.extract(commit, home / "source")
         pip = [sys.executable, "-m", "pip", "--python", home / "bin/python", "install", "-q", "--no-compile"]
-        subprocess.run([*pip, "--no-deps", "--no-index", self.directory / wheel.name], check=True)
-        packages = "\n".join(path for path in sys.path if Path(path).name == "site-packages")
-        (next(home.glob("lib/*/site-packages")) / "dependencies.pth").write_text(packages)
+        subprocess.run([*pip, "--no-deps", "--no-index", build_wheel(home, home / "source")], check=True)
         return home / "bin/swarmlet"
+
+    def _make_environment(self, name: str) -> Path:
+        """Returns its site-packages. The dependencies are this environment's: installing them is slow."""
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.directory / name], check=True)
+        (site,) = (self.directory / name).glob("lib/*/site-packages")
+        packages = "\n".join(path for path in sys.path if Path(path).name == "site-packages")
+        (site / "dependencies.pth").write_text(packages)
+        return site
 
     def boot(self, *names: str) -> None:
         """New machines, whose keys this user knows, and which reach no package index."""

@@ -66,12 +66,6 @@ class RoutedSite:
             client.sh(name, f"docker import - {IMAGE}", root_file_system())
             client.sh(name, "docker load", (client.directory / "traefik.tar").read_bytes())
 
-    def copy_release(self, source, *names):
-        """Spares these servers the time of an installation."""
-        files = self.client.machines.directory / source / "changes/opt/swarmlet/releases"
-        for name in names:
-            self.client.machines.copy(files, name, "/opt/swarmlet")
-
     def why_not_served(self, name):
         """Requests the site from the node by HTTPS; returns nothing if the page comes."""
         context = ssl.create_default_context(cafile=self.pebble.root)
@@ -155,7 +149,6 @@ def routed_site(stack=STACK):
         site.boot(*NODES)
         settings = f"{SHARED_KERNEL} --context prod --dispatcher-heartbeat 5s {shlex.join(pebble.flags)}"
         client.swarmlet(f"swarm init {settings} {site.host(NODES[0])}")
-        site.copy_release(*NODES)
         client.swarmlet(f"node add --role manager {SHARED_KERNEL} {' '.join(map(site.host, NODES[1:]))}")
         client.swarmlet(f"swarm update --router-image {router_image.IMAGE}")
         client.swarmlet("stack deploy --resolve-image never --wait-timeout 10m -c shop.yml shop")

@@ -1,19 +1,19 @@
-"""`swarmlet system install` from the wheel alone, on a machine with systemd. The tests run in order."""
+"""The installation by hand, and `system install`, on a machine with systemd. The tests run in order."""
 
 import re
+import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.playbook_swarm import until, why_not
-from tests.deploy.wheels import build_wheel
 from tests.engine.engine import root_file_system
 
 pytestmark = [pytest.mark.root, pytest.mark.deploy, pytest.mark.timeout(600)]
 
-PROGRAM = "/opt/swarmlet/bin/swarmlet"
+PROGRAM = "/opt/swarmlet/current/bin/swarmlet"
+BY_HAND = "sh /srv/wheels/bootstrap.sh install"
 # The machine shares its kernel with this one.
 INSTALL = f"{PROGRAM} system install --no-kernel-settings"
 TRACES = (
@@ -45,26 +45,18 @@ def host():
     if reason := why_not("sshd", "dockerd", "docker", "busybox"):
         pytest.skip(reason)
     with machines_in_memory() as machines:
-        wheel = build_wheel(machines.directory)
-        machines.boot("node1")
-        host = Host(machines)
-        # The dependencies are this environment's: installing them would take a minute.
-        packages = "\n".join(path for path in sys.path if Path(path).name == "site-packages")
-        host.sh(
-            f"{sys.executable} -m venv --without-pip /opt/swarmlet; "
-            "cat >$(echo /opt/swarmlet/lib/*/site-packages)/dependencies.pth; "
-            f"{sys.executable} -m pip --python /opt/swarmlet/bin/python install -q --no-deps --no-index "
-            f"--ignore-installed --no-compile /srv/wheels/{wheel.name}",
-            stdin=packages.encode(),
+        subprocess.run(
+            [sys.executable, "-m", "swarmlet", "system", "bundle", machines.directory / "wheels"], check=True
         )
-        yield host
+        machines.boot("node1")
+        yield Host(machines)
 
 
 def test_nothing_changes_if_a_check_fails_or_in_a_dry_run(host):
-    assert re.search(r"Start the engine.*\nNothing was changed", host.refusal(INSTALL))
+    assert re.search(r"Start the engine.*\nNothing was changed", host.refusal(BY_HAND))
     host.sh("systemctl enable --now docker; docker import - web:1", stdin=root_file_system())
 
-    output = host.sh(f"{PROGRAM} system install --dry-run")
+    output = host.sh(f"{BY_HAND} --dry-run")
 
     assert "Would write /etc/sysctl.d/60-swarmlet.conf\n" in output
     assert output.endswith("Would start the daemon")
@@ -74,7 +66,7 @@ def test_nothing_changes_if_a_check_fails_or_in_a_dry_run(host):
 def test_without_systemd_init_scripts_run_the_daemon_and_its_socket_outlives_it(host):
     script = f"""
         mount -t tmpfs tmpfs /run/systemd
-        {INSTALL} >/dev/null; {INSTALL} | grep Nothing
+        {BY_HAND} --no-kernel-settings >/dev/null; {INSTALL} | grep Nothing
         ls /etc/rc2.d | grep -c swarmlet
         /etc/init.d/swarmlet stop; /etc/init.d/swarmlet-sockets start; {INODE}
         /etc/init.d/swarmlet start; {INODE}
@@ -89,7 +81,7 @@ def test_without_systemd_init_scripts_run_the_daemon_and_its_socket_outlives_it(
 
 
 def test_install_starts_the_daemon_and_a_second_run_changes_nothing(host):
-    assert "Started the daemon" in host.sh(f"umask 077; {INSTALL}")
+    assert "Started the daemon" in host.sh(f"umask 077; {BY_HAND} --no-kernel-settings")
 
     assert "Nothing to change" in host.sh(INSTALL)
     assert host.sh("stat -c '%G %a' /run/swarmlet/*.sock").splitlines() == ["swarmlet 660"] * 2

@@ -1,6 +1,5 @@
 """`swarm init USER@HOST`, `node add` and `node rm` on two machines with systemd. The tests run in order."""
 
-import shutil
 import signal
 
 import pytest
@@ -57,9 +56,6 @@ def test_a_shared_ssh_connection_from_before_the_user_joined_the_group_is_replac
 
 
 def test_a_host_of_another_swarm_and_a_user_without_sudo_are_refused(client):
-    # A copy spares the second installation's time.
-    first, second = (client.machines.directory / name / "changes/opt/swarmlet" for name in ("node1", "node2"))
-    shutil.copytree(first, second, symlinks=True, ignore=shutil.ignore_patterns("current"))
     client.boot("node2")
     client.swarmlet(f"swarm init {SHARED_KERNEL} {host(client, 2)}")
     client.swarmlet("context use prod")

@@ -3,12 +3,9 @@
 import re
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
 
 import pytest
 
-from swarmlet import version
-from swarmlet.install import wheels
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.playbook_swarm import until, why_not
@@ -31,8 +28,6 @@ def client():
             client.sh(name, "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf")
         first, *others = (f"root@{machines.address(name)}" for name in NODES)
         client.swarmlet(f"swarm init {SHARED_KERNEL} --dispatcher-heartbeat 5s --election-timeout 3s {first}")
-        for name in NODES[1:]:
-            machines.copy(machines.directory / "node1/changes/opt/swarmlet/releases", name, "/opt/swarmlet")
         client.swarmlet(f"node add --role manager {SHARED_KERNEL} {' '.join(others)}")
         yield client
 
@@ -58,8 +53,7 @@ def test_status_lists_an_interrupted_upgrade_until_its_advice_is_followed(client
         client.sh(name, f"docker import - {IMAGE}", root_file_system())
     flags = "--name web --mode global --no-resolve-image --stop-grace-period 20s"
     client.swarmlet(f"service create -q {flags} {IMAGE} busybox sleep 9999")
-    with mock.patch.object(version, "current", lambda: NEWER):
-        client.program = client.install("newer", wheels.own_wheel())
+    client.program = client.install("newer", NEWER)
     availability = "node inspect --format {{.Spec.Availability}} node3"
 
     with client.start("node upgrade node3") as command:

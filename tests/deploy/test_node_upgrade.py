@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from swarmlet.install.wheels import Wheel
+from swarmlet.api.releases import OLDEST_PEER
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.playbook_swarm import why_not
-from tests.deploy.wheels import build_wheel, pack_requirements
+from tests.deploy.wheels import pack_requirements
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import restic
 from tests.pebble import machine_address
@@ -57,7 +57,8 @@ BY_HAND = """
 
 def by_hand_with_0_1(client, manager, worker):
     """Returns the user who upgrades."""
-    pack_requirements(client.machines.directory / "wheels")
+    sources.extract("ccddd9da", client.directory / "pins", "swarmlet/install")
+    pack_requirements(client.machines.directory / "wheels", client.directory / "pins")
     for name in NODES:
         client.sh(name, BY_HAND, sources.archive("753d5de", "swarmlet", "packaging"))
     client.swarmlet(f"context create prod root@{manager}")
@@ -68,27 +69,23 @@ def by_hand_with_0_1(client, manager, worker):
     return "root"
 
 
-def program_of(client, release):
-    (directory := client.directory / f"build-{release}").mkdir()
-    sources.extract(release, directory / "source")
-    wheel = build_wheel(directory, directory / "source")
-    return client.install(release, Wheel(wheel.name, wheel.read_bytes()))
-
-
 def upgrade_to_the_last_release(client):
     """Follows the advice with which this version refuses older nodes."""
     releases = [client.sh(name, "ls -d /opt/swarmlet/*/*") for name in NODES]
     refusal = client.swarmlet("node upgrade", status=1)
-    assert f"to Swarmlet 0.11 (commit {sources.LAST_RELEASE})" in refusal and "Nothing was changed" in refusal
+    assert (
+        f"to Swarmlet {OLDEST_PEER} (commit {sources.LAST_RELEASE})" in refusal
+        and "Nothing was changed" in refusal
+    )
     assert [client.sh(name, "ls -d /opt/swarmlet/*/*") for name in NODES] == releases
-    current, client.program = client.program, program_of(client, sources.LAST_RELEASE)
+    current, client.program = client.program, client.install_release(sources.LAST_RELEASE)
     client.swarmlet("node upgrade")
     client.program = current
 
 
 def set_up_with(client, release, manager, worker):
     """Leaves the client with that release, and returns the program of this version."""
-    current, client.program = client.program, program_of(client, release)
+    current, client.program = client.program, client.install_release(release)
     client.swarmlet(f"swarm init {SHARED_KERNEL} --dispatcher-heartbeat 5s root@{manager}")
     client.swarmlet(f"node add {SHARED_KERNEL} root@{worker}")
     return current
@@ -174,8 +171,9 @@ def test_nodes_are_upgraded_one_by_one_without_changing_specs_or_losing_requests
         "99089e0f",
         "6be63cee",
         "ccddd9da",
+        "13a8ae99",
     ],
-    ids=["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11"],
+    ids=["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"],
 )
 def test_a_project_keeps_its_images_uploads_and_backups_through_an_upgrade(client, release, tmp_path):
     manager, worker = map(client.machines.address, NODES)

@@ -34,7 +34,6 @@ def test_one_command_replaces_a_destroyed_manager_even_if_it_is_interrupted(site
     )
     client.machines.destroy("node1")
     site.boot("node1")
-    site.copy_release("node2", "node1")
     wait_until_down(site, "node1")
     site.wait_until_served("node2", "node3")
     add = f"node add {SHARED_KERNEL} {site.host('node1')}"
@@ -52,7 +51,6 @@ def test_one_command_replaces_a_destroyed_manager_even_if_it_is_interrupted(site
 
 def test_after_a_further_power_loss_the_swarm_accepts_changes_and_a_new_node(site):
     site.boot("node4")
-    site.copy_release("node2", "node4")
     site.client.machines.power_off(["node3"])
     wait_until_down(site, "node3")
 

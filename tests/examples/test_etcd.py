@@ -110,7 +110,7 @@ class Programs(story.Example):
                 self.lab.swarmlet("lab", "shutdown", name, timeout=story.WAIT_SECONDS)
                 self.lab.swarmlet("lab", "start", name, timeout=story.WAIT_SECONDS)
                 boots[name] += 1
-            facts = {"system": "Linux", "venv": "python3", "apt": "yes", "systemd": "yes", "engine": "yes"}
+            facts = {"system": "Linux", "apt": "yes", "systemd": "yes", "engine": "yes"}
             return facts | {"node": f"active,{ids[name]},lab", "boot": f"boot-{boots[name]}"}
 
         with (

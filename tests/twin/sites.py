@@ -36,7 +36,9 @@ HOST_FOLDER = "/srv"
 TIMEOUT_SECONDS = 240
 FILLED_FOLDERS = ("conf", "data", "data/exports", "dist", "logs", "uploads")
 _PREPARE_ROOT = (
-    "import pathlib, sys; from swarmlet.lab import rootfs; rootfs.prepare(pathlib.Path(sys.argv[1]))"
+    "import pathlib, sys; from swarmlet.lab import rootfs; "
+    # Until 0.12, hosts used their root's Python.
+    "rootfs.prepare(pathlib.Path(sys.argv[1])) if hasattr(rootfs, 'PYTHON_MIN') else rootfs.prepare()"
 )
 _UNHEALTHY = 'HEALTHCHECK --interval=200ms --retries=1 CMD ["false"]'
 

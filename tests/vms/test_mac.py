@@ -14,7 +14,6 @@ import pytest
 
 from swarmlet.lab import cluster, pidfiles, processes
 from tests.deploy.playbook_swarm import why_not
-from tests.deploy.wheels import pack_requirements
 from tests.engine.engine import root_file_system
 from tests.vms.user import NODES, WEB, user_without_network
 
@@ -31,9 +30,7 @@ def user():
     if reason := why_not("sshd", "ssh", "dockerd", "docker", "qemu-system-x86_64", "qemu-img", "curl"):
         pytest.skip(reason)
     with tempfile.TemporaryDirectory(prefix="swmac-", dir="/dev/shm") as guests:
-        # The guests have Debian's Python, which the user's own packages may not fit.
         Path(guests, "wheels").mkdir()
-        pack_requirements(Path(guests, "wheels"))
         try:
             with user_without_network(0) as made:
                 made.poll_seconds = 1.0

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from swarmlet.lab import cluster, example, pidfiles, processes
+from tests.deploy.wheels import copy_downloads
 
 WEB = f"http://127.0.0.1:{example.PUBLISHED_PORT}/"
 WAIT_SECONDS = 900
@@ -36,6 +37,7 @@ class User:
                 "env",
                 "-i",
                 f"HOME={home}",
+                f"SWARMLET_DOWNLOADS={home}/downloads",
                 "LANG=C.UTF-8",
                 f"PATH={Path(sys.executable).parent}:/usr/bin:/bin",
             ),
@@ -114,6 +116,7 @@ class User:
 def user_without_network(uid: int) -> Iterator[User]:
     home = Path(tempfile.mkdtemp(prefix="swl-", dir="/tmp"))
     os.chown(home, uid, uid)
+    copy_downloads(home / "downloads")
     holding = ["unshare", "--net", "sh", "-c", "ip link set lo up && echo up && exec cat"]
     with subprocess.Popen(holding, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as namespace:
         assert namespace.stdout.readline() == b"up\n"

@@ -187,7 +187,10 @@ unpack() {
       rm -rf "$staging"
       fail "cannot unpack ${archive##*/} in $base"
     fi
-    [ ! -e "$staging/pyvenv.cfg" ] || sed -i "1s|/opt/swarmlet|$base|" "$staging/pyvenv.cfg" "$staging/bin/swarmlet"
+    # A release names its directories in these files.
+    if [ -e "$staging/pyvenv.cfg" ]; then
+      sed -i "1s|/opt/swarmlet|$base|" "$staging/pyvenv.cfg" "$staging/bin/swarmlet" "$staging"/lib/*/*/libraries.pth
+    fi
     # After a power failure, the directory must not stand for files that are empty.
     sync -f "$staging"
     discard "$target"

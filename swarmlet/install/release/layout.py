@@ -75,7 +75,7 @@ def write_environment(
         "pyvenv.cfg": f"home = {interpreter.parent}\ninclude-system-site-packages = false\n",
         # By its real path: a daemon must not load another release's modules after `current` has changed.
         "bin/swarmlet": f"#!{location}/bin/python\nfrom swarmlet.__main__ import main\n\nmain()\n",
-        f"{site}/libraries.pth": f"{libraries.relative_to(location / site, walk_up=True)}\n",
+        f"{site}/libraries.pth": f"{libraries}\n",
         "layers": f"{interpreter.parents[1].name}\n{libraries.name}\n",
     }
     files = {f"{site}/{name}": content for name, content in sources.items()}

@@ -30,6 +30,8 @@ _PACKAGE: Final = Path(__file__).parents[2]
 _MTIME_SECONDS: Final = 946_684_800
 """Of all files. Bytecode is valid only while its source has the time that it was compiled with."""
 _GZIP_LEVEL: Final = 4
+_EARLIER_ARCHIVES_MAX: Final = 3
+"""Of each part, in the cache. A user may have swarms of several versions."""
 
 
 class Part(NamedTuple):
@@ -53,16 +55,17 @@ class Part(NamedTuple):
         """
         cache = user_cache() / "releases" / self.machine
         cache.mkdir(parents=True, exist_ok=True)
-        # A server has its own release's parts, and need not download them.
-        installed = Path(sys.prefix).parent.parent / self.location.relative_to(BASE)
+        # On a server, the layers that this program runs on need no download.
+        installed = Path(sys.base_prefix).parent / self.name
         with locked(cache):
             if not (is_cached := (cache / self.file_name).exists()):
                 say(f"preparing {self.name} on this computer")
             inputs = () if installed.is_dir() else self.inputs()
             if not is_cached:
                 content = _pack(installed) if installed.is_dir() else self._build(inputs)
-                for earlier_archive in cache.glob(f"{self.name.partition('-')[0]}-*"):
-                    earlier_archive.unlink()
+                earlier_archives = cache.glob(f"{self.name.partition('-')[0]}-*")
+                for path in sorted(earlier_archives, key=os.path.getmtime)[:-_EARLIER_ARCHIVES_MAX]:
+                    path.unlink()
                 replace_file(cache / self.file_name, [content])
             return (cache / self.file_name).read_bytes()
 
@@ -77,7 +80,7 @@ class Part(NamedTuple):
 
 @functools.cache
 def release_name() -> str:
-    """Returns this version with a digest of its code and lock, since a checkout may differ from its version."""
+    """Returns this version with a digest of its code and lock, as a checkout may differ from it."""
     digests = {name: hashlib.sha256(content).hexdigest() for name, content in _sources().items()}
     return f"{version.current()}-{_short_digest(digests)}"
 

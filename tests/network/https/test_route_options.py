@@ -15,7 +15,7 @@ import pytest
 from swarmlet.https.agent.config import default_certificate
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests import debians, host_files
-from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, python_mounts
+from tests.clusters.overlay_lab import IMAGE, inside, python_mounts
 from tests.network import site_server
 from tests.network.https.router_lab import NODES, running_site
 from tests.pebble import needs_pebble, running_pebble
@@ -112,15 +112,19 @@ def site(directory):
     with running_site(directory, managers=1, workers=1) as site:
         site.swarmlet("secret", "create", "pem", str(directory / "pem"))
         site.swarmlet("secret", "create", "users", str(directory / "ada"))
-        where = "import sysconfig; print(sysconfig.get_path('platlib'))"
-        packages = site.on("manager1", debians.python(), "-c", where).strip()
-        mounts = {**python_mounts(site_server.__file__), "/packages": packages}
+        where = (
+            "import grpc, os, sys; print(os.path.realpath(sys.executable), os.path.dirname(grpc.__path__[0]))"
+        )
+        # The host's gRPC is compiled for the Python of its Swarmlet.
+        python, packages = site.on("manager1", debians.python(), "-c", where).split()
+        prefix = str(Path(python).parents[1])
+        mounts = {**python_mounts(site_server.__file__), "/packages": packages, prefix: prefix}
         site.swarmlet(
             *("service", "create", "--no-resolve-image", "--name=login", "--update-monitor=500ms"),
             *("--secret=pem", "--route=login.test:8000", "--route=tls.test:8443,protocol=https"),
             *("--route=grpc.test:9000,protocol=grpc,basic-auth=users", "--constraint=node.role==manager"),
             *(f"--mount=type=bind,source={source},target={at},readonly" for at, source in mounts.items()),
-            *(IMAGE, PYTHON, "-I", "-S", inside(site_server.__file__)),
+            *(IMAGE, python, "-I", "-S", inside(site_server.__file__)),
         )
         quoted = TEXT.replace('"', '""')
         routes = [

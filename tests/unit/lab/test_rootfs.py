@@ -1,6 +1,5 @@
 """What a root file system for hosts must have, and what is said where it has not."""
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from swarmlet.lab.cli import lab
 
 @pytest.fixture
 def made(tmp_path: Path) -> Path:
-    """One with neither engine nor Python."""
+    """One without an engine."""
     for name in ("etc", "usr/bin", "usr/sbin"):
         (tmp_path / name).mkdir(parents=True)
     return tmp_path
@@ -53,33 +52,6 @@ def test_the_runtime_depends_on_whether_the_root_file_system_has_an_engine(
     assert backends.runtime_of_hosts("process", made) == "process"
     with pytest.raises(InvalidArgument, match="unknown runtime"):
         backends.runtime_of_hosts("podman", made)
-
-
-def test_a_root_without_python_is_refused(made: Path) -> None:
-    with pytest.raises(FailedPrecondition, match=r"has no Python.*apt-get install python3-venv"):
-        rootfs.prepare(made)
-
-
-@pytest.mark.root
-@pytest.mark.parametrize(
-    ("program", "said"),
-    [
-        ("echo 3 9", "has Python 3.9, and Swarmlet needs 3.11 or newer"),
-        ("echo 3 13; echo ModuleNotFoundError: ensurepip >&2; exit 1", "apt-get install python3-venv"),
-        ("echo libz.so.1: cannot open >&2; exit 127", "libz.so.1: cannot open"),
-    ],
-)
-def test_a_root_file_system_with_an_unsuitable_python_is_refused(made: Path, program: str, said: str) -> None:
-    busybox = shutil.which("busybox")
-    if busybox is None:
-        pytest.skip("busybox is not installed")
-    shutil.copy(busybox, made / "usr/bin/busybox")
-    python = made / "usr/bin/python3"
-    python.write_text(f"#!/usr/bin/busybox sh\n{program}\n")
-    python.chmod(0o755)
-
-    with pytest.raises(FailedPrecondition, match=said):
-        rootfs.prepare(made)
 
 
 def test_the_saved_layout_keeps_the_path_of_the_root_file_system(

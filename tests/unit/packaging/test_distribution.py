@@ -37,5 +37,5 @@ def test_program_runs_from_a_wheel_that_was_built_from_the_source_distribution(t
     assert output.stdout == f"Swarmlet version {swarmlet.__version__}\n"
     assert Path(used.stdout).is_relative_to(tmp_path)
     assert (tmp_path / "installed" / "swarmlet" / "py.typed").exists()
-    assert (tmp_path / "installed" / "swarmlet/install/files/requirements.txt").exists()
+    assert (tmp_path / "installed" / "swarmlet/install/files/release.lock").exists()
     assert not (tmp_path / "installed" / "tests").exists()

@@ -37,7 +37,7 @@ class Hosts:
         self.refuses = lambda login: False
         monkeypatch.setattr("swarmlet.client.remote.session.run", self._log_in)
         monkeypatch.setattr(Host, "_run", lambda host, *words: self._step(host.destination.host, *words))
-        monkeypatch.setattr(Host, "copy_release", lambda host: None)
+        monkeypatch.setattr(Host, "build_release", lambda host: [])
         monkeypatch.setattr(Host, "activate", lambda host: self._activate(host.destination.host))
 
     def edit(self, stored, change):
@@ -71,7 +71,7 @@ class Hosts:
         boot = f"boot-{self.restarted.count(name)}"
         if step == "end_boot" and words == (boot,):
             self._restart(name)
-        facts = {"system": "Linux", "venv": "python3", "apt": "yes", "systemd": "yes", "engine": "yes"}
+        facts = {"system": "Linux", "apt": "yes", "systemd": "yes", "engine": "yes"}
         if name in self.broken:
             return {**facts, "member": "yes", "broken": "yes", "node_id": name, "release": self.broken[name]}
         return {**facts, "node": f"active,{name},", "boot": boot}

@@ -7,7 +7,7 @@ import pytest
 
 import swarmlet
 from swarmlet.client.remote import session
-from swarmlet.provision import host as hosts
+from swarmlet.install.release import parts
 from swarmlet.provision.host import Host, Login, StepFailed
 
 SCRIPT = "swarmlet/install/files/bootstrap.sh"
@@ -21,30 +21,11 @@ def host():
     return host
 
 
-@pytest.mark.parametrize(
-    ("distribution", "tool"),
-    [
-        ("Ubuntu 22.04.5 LTS", "add-apt-repository"),
-        ("Linux Mint 21.3", "add-apt-repository"),
-        ("Rocky Linux 9.6 (Blue Onyx)", "dnf"),
-        ("AlmaLinux 8.10 (Cerulean Leopard)", "dnf"),
-        ("Red Hat Enterprise Linux 9.4 (Plow)", "dnf"),
-        ("Amazon Linux 2023.7.20250414", "dnf"),
-        ("openSUSE Leap 15.6", "zypper"),
-        ("Debian GNU/Linux 11 (bullseye)", ""),
-        ("Amazon Linux 2", ""),
-        ("Oracle Linux Server 7.9", ""),
-        ("", ""),
-    ],
-)
-def test_the_advice_for_an_old_python_names_only_the_distributions_own_tool(host, distribution, tool):
-    host._facts = {"distribution": distribution, "old_python": "yes"}
+def test_an_unsupported_host_is_refused_before_a_release_is_built(host):
+    host._facts = {"machine": "armv7l", "unsupported": "its processor is armv7l"}
 
-    with pytest.raises(StepFailed, match=r"older than 3\.11") as refusal:
-        host.check_python()
-
-    named = [name for name in ("add-apt-repository", "dnf", "zypper") if name in str(refusal.value)]
-    assert named == tool.split()
+    with pytest.raises(StepFailed, match=r'"check the host": its processor is armv7l$'):
+        host.build_release()
 
 
 def test_a_script_with_crlf_line_endings_is_sent_with_lf(host, tmp_path, monkeypatch):
@@ -56,7 +37,7 @@ def test_a_script_with_crlf_line_endings_is_sent_with_lf(host, tmp_path, monkeyp
         sent.append(stdin)
         return session.Completed(0, b"swarmlet:boot=1\n", "")
 
-    monkeypatch.setattr(hosts.resources, "files", lambda _: tmp_path)
+    monkeypatch.setattr(parts.resources, "files", lambda _: tmp_path)
     monkeypatch.setattr(session, "run", run)
 
     host.boot_id()

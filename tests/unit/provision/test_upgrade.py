@@ -191,7 +191,7 @@ def test_a_nodes_ssh_login_is_derived_from_the_users_login_to_the_manager(
 
 
 @pytest.mark.parametrize("named", [(), ("two",), ("root@two",)])
-def test_a_down_node_whose_python_has_changed_is_repaired_first(cluster, hosts, named):
+def test_a_down_node_whose_daemon_is_dead_is_repaired_first(cluster, hosts, named):
     hosts.broken["two"] = "0.11.0-0123abcd"
     hosts.set_state("two", pb.NODE_STATE_DOWN)
 
@@ -201,7 +201,7 @@ def test_a_down_node_whose_python_has_changed_is_repaired_first(cluster, hosts, 
     assert hosts.restarted == (["two"] if named else ["two", "worker", "three", "one"])
 
 
-def test_a_node_whose_python_has_changed_is_not_downgraded_without_force(cluster, hosts):
+def test_a_node_whose_daemon_is_dead_is_not_downgraded_without_force(cluster, hosts):
     hosts.broken["two"] = "99.0.0-0123abcd"
     hosts.set_state("two", pb.NODE_STATE_DOWN)
 
@@ -210,7 +210,7 @@ def test_a_node_whose_python_has_changed_is_not_downgraded_without_force(cluster
     assert cluster.run(*UPGRADE, "--force", "two").exit_code == 0
 
 
-def test_a_node_that_still_runs_with_its_former_python_gets_advice_that_works(cluster, hosts):
+def test_a_ready_node_whose_daemon_has_just_died_gets_advice_that_works(cluster, hosts):
     hosts.broken["two"] = "0.11.0-0123abcd"
 
     advice = cluster.run(*UPGRADE).output.split('run "swarmlet ')[1].split('"')[0]

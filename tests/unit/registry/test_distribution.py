@@ -184,7 +184,7 @@ def test_a_registry_is_verified_against_the_systems_cas_and_all_of_the_engines_c
     companies, partners = (authority(folder / name) for name in ("company.crt", "partner.crt"))
     (folder / "company.crt").rename(tmp_path / "system.crt")
     (folder / "empty.crt").touch()
-    monkeypatch.setattr("swarmlet.registry.endpoints._SYSTEM_AUTHORITIES", (tmp_path / "system.crt",))
+    monkeypatch.setattr("swarmlet.util.authorities._BUNDLES", (tmp_path / "system.crt",))
 
     for issue in (companies, partners):
         with answering(lambda _path, _request: (200, {}, LIST), issue(tmp_path)) as address:
@@ -316,7 +316,7 @@ def test_a_loopback_registrys_token_service_on_another_host_needs_verified_tls_f
         # The token service's address then stands for another host.
         monkeypatch.setattr("swarmlet.registry.endpoints._LOOPBACK_NETWORKS", ())
     if setup == "trusted":
-        monkeypatch.setattr("swarmlet.registry.endpoints._SYSTEM_AUTHORITIES", (tmp_path / "ca.crt",))
+        monkeypatch.setattr("swarmlet.util.authorities._BUNDLES", (tmp_path / "ca.crt",))
     logins: list[bytes] = []
 
     def token(_path: str, request: BaseHTTPRequestHandler) -> Answer:

@@ -32,7 +32,7 @@ def hosts_without_ssh(world: ClusterWorld, gone: set[str]) -> Iterator[None]:
         node = host.destination.host
         if name == "end_boot" and words == (f"boot-{reboots[node]}",):
             lockstep.block_on(lambda: reboot(node))
-        facts = {"system": "Linux", "venv": "python3", "apt": "yes", "systemd": "yes", "engine": "yes"}
+        facts = {"system": "Linux", "apt": "yes", "systemd": "yes", "engine": "yes"}
         return {**facts, "node": f"active,{node},simulated", "boot": f"boot-{reboots[node]}"}
 
     def uninstall(_options: object, host: Host, **_: object) -> None:
@@ -40,7 +40,7 @@ def hosts_without_ssh(world: ClusterWorld, gone: set[str]) -> Iterator[None]:
 
     with (
         mock.patch.object(session, "run", lambda *_, **__: session.Completed(0, b"0 root", "")),
-        mock.patch.multiple(Host, _run=step, copy_release=lambda _: None, activate=lambda _: None),
+        mock.patch.multiple(Host, _run=step, build_release=lambda _: [], activate=lambda _: None),
         mock.patch.object(remove, "_uninstall", uninstall),
         mock.patch.object(upgrade, "is_begun", lambda _: True),
     ):

@@ -40,7 +40,7 @@ def orderly_reboots(world, after_restart=lambda name: None):
         node = host.destination.host
         if name == "end_boot" and words == (f"boot-{boots[node]}",):
             lockstep.block_on(lambda: reboot(node))
-        facts = {"system": "Linux", "venv": "python3"}
+        facts = {"system": "Linux"}
         return {**facts, "node": f"active,{node},simulated", "boot": f"boot-{boots[node]}"}
 
     return mock.patch.multiple(Host, _run=step, activate=lambda host: after_restart(host.destination.host))

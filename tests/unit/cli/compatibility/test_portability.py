@@ -48,7 +48,11 @@ def test_all_modules_that_commands_import_load_on_non_linux_systems():
         reached.add(module := pending.pop())
         imported = graph.find_modules_directly_imported_by(module) - reached
         pending |= {name for name in imported if not name.startswith(ONLY_ON_NODES.get(module, ()))}
-    assert {"swarmlet.stack.plan", "swarmlet.node.backup.file_format", "swarmlet.install.wheels"} <= reached
+    assert {
+        "swarmlet.stack.plan",
+        "swarmlet.node.backup.file_format",
+        "swarmlet.install.release.parts",
+    } <= reached
 
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_LINUX, *sorted(reached)], capture_output=True, text=True, check=False
