@@ -117,7 +117,7 @@ def upgrade(
     made available again; one with data or all tasks of a service is not drained. If it is interrupted, run
     it again.
 
-    It also brings back a node on which Swarmlet no longer starts, as after an upgrade of its distribution.
+    It also brings back a node whose daemon is dead, as after an upgrade that has failed.
     """
     from swarmlet.provision.upgrade import Settings, upgrade_nodes
 

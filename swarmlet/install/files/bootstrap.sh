@@ -209,19 +209,21 @@ activate() {
   case " $* " in *" --dry-run "*) exec "$base/$release/bin/swarmlet" system install "$@" ;; esac
   if [ "$previous" != "$release" ]; then
     # If the installer would refuse this host, the release that runs stays.
-    quietly "$base/$release/bin/swarmlet" system install --dry-run "$@"
+    [ -z "$previous$previous_program" ] || quietly "$base/$release/bin/swarmlet" system install --dry-run "$@"
     [ -L "$base/good" ] || [ -z "$previous" ] || ln -s "$previous" "$base/good"
     ln -sfn "$release" "$base/current"
   fi
   # A daemon records its version there before it writes anything else.
   version_file=$(state_directory)/version.json
   last_writer=$(cat "$version_file" 2>/dev/null || true)
-  if ! output=$("$base/current/bin/swarmlet" system install "$@" 2>"$base/errors"); then
-    outcome=$(deselect "$@")
-    fail "$(cat "$base/errors")$outcome"
-  fi
+  # Nothing is written to the connection until all is done, since it may have broken.
+  status=0 errors_file=$(mktemp)
+  output=$("$base/current/bin/swarmlet" system install "$@" 2>"$errors_file") || status=$?
+  errors=$(cat "$errors_file" && rm "$errors_file")
+  [ "$status" = 0 ] || fail "$errors$(deselect "$@")"
   prune
-  cat "$base/errors" >&2
+  sync -f "$base"
+  [ -z "$errors" ] || echo "$errors" >&2
   echo "$output"
   case "$output" in "Nothing to change"*) ;; *) report changed yes ;; esac
 }
@@ -294,7 +296,7 @@ uninstall() {
     starts "$program" || fail 'Swarmlet does not start there: first run "swarmlet node upgrade USER@HOST"'
     output=$("$program" system uninstall "$@")
   fi
-  rm -f "$base/current" "$base/good" "$base/errors"
+  rm -f "$base/current" "$base/good"
   discard "$base/releases" "$base/layers" "$base"/staging.*
   rm "$base/lock"
   rmdir --ignore-fail-on-non-empty "$base"

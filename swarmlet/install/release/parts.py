@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from swarmlet import version
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.install.release import downloads, layout
 from swarmlet.install.release.layout import BASE
 from swarmlet.install.release.lock import lock_for
@@ -135,9 +136,13 @@ def _compile(directory: Path) -> None:
     """Caches the bytecode, which fits every processor. Users of a server may not write it themselves."""
     for source in directory.rglob("*.py"):
         os.utime(source, (_MTIME_SECONDS, _MTIME_SECONDS))
-    options = ["-qq", "-j0", "--invalidation-mode=timestamp", "-s", str(directory)]
-    # A file that does not compile is one that nothing imports.
-    subprocess.run([sys.executable, "-I", "-m", "compileall", *options, directory], check=False)
+    options = ["-q", "-j0", "--invalidation-mode=timestamp", "-s", str(directory)]
+    command = [sys.executable, "-I", "-m", "compileall", *options, str(directory)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise FailedPrecondition(
+            f"cannot compile the release's modules: {result.stdout or result.stderr}".strip()
+        )
 
 
 def _pack(directory: Path) -> bytes:

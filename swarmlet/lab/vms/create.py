@@ -243,7 +243,10 @@ class _Setup:
             for line in process.stdout:
                 for machine in self._machines:
                     line = line.replace(machine.destination, machine.node.name)
-                if any(word in line for word in (": installing ", " joined the swarm ", "WARNING: ")):
+                if any(
+                    word in line
+                    for word in (": preparing ", ": installing ", " joined the swarm ", "WARNING: ")
+                ):
                     self._say(f"  {line.rstrip()}")
                 else:
                     lines.append(line.rstrip())
