@@ -8,7 +8,7 @@ import functools
 import subprocess
 from pathlib import Path
 
-RELEASE = "0.12.0"
+RELEASE = "0.13.0"
 _GIT_TIMEOUT_SECONDS = 30
 
 

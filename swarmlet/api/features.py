@@ -22,7 +22,7 @@ Fields that are only stored need no level: managers that do not know them keep t
 between managers and agents, as both ignore what they do not know; where that is not enough, a
 node's description says which level its version knows.
 """
-OLDEST_PEER_LEVEL = 10
+OLDEST_PEER_LEVEL = 11
 """The level of `releases.OLDEST_PEER`. Everything up to it is used without a check."""
 DEFAULT_PINS_LEVEL = 11
 """Leaders of this level know a database's default claim. To an older one, it would hold every service."""

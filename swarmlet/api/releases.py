@@ -13,9 +13,9 @@ from packaging.version import Version
 if TYPE_CHECKING:
     from swarmlet.api import pb
 
-OLDEST_PEER = "0.11"
+OLDEST_PEER = "0.12"
 """The oldest release whose daemons may be in a swarm with this one."""
-OLDEST_PEER_COMMIT = "ccddd9da"
+OLDEST_PEER_COMMIT = "13a8ae99"
 WAY_FORWARD = (
     f'First upgrade all nodes to Swarmlet {OLDEST_PEER} (commit {OLDEST_PEER_COMMIT}) with its "swarmlet '
     'node upgrade". Demote a manager that will not return.'

@@ -14,8 +14,8 @@ from swarmlet.lab.hostinit import Plan
 from swarmlet.util import syscalls
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "ccddd9da"
-"""The commit of 0.11. A test that needs one particular release names that itself."""
+LAST_RELEASE = "13a8ae99"
+"""The commit of 0.12. A test that needs one particular release names that itself."""
 _PROVIDE_SYSCALLS = """
 import signal
 

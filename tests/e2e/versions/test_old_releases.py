@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from swarmlet import __version__
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.api.releases import OLDEST_PEER_COMMIT
+from swarmlet.api.releases import OLDEST_PEER, OLDEST_PEER_COMMIT
 from swarmlet.cli.commands import install
 from swarmlet.client.errors import CliError
 from swarmlet.provision import playbook
@@ -22,10 +22,9 @@ from tests.released import sources
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 OLD_RELEASE = "260df056"
-SAME_LEVEL_RELEASE = "6be63cee"
-"""The commit of 0.10, whose request for a certificate is the same as that of 0.11."""
+RELEASE_BEFORE_LAST = "ccddd9da"
 MANAGERS = ("manager1", "manager2", "manager3")
-WAY_FORWARD = f"First upgrade all nodes to Swarmlet 0.11 (commit {OLDEST_PEER_COMMIT})"
+WAY_FORWARD = f"First upgrade all nodes to Swarmlet {OLDEST_PEER} (commit {OLDEST_PEER_COMMIT})"
 SLEEP_SECONDS = f"86400.{os.getpid()}"
 """Tells the tasks of these tests from other processes."""
 
@@ -129,8 +128,9 @@ def test_old_managers_are_refused_and_reach_this_version_through_the_last(daemon
     daemons.stop("manager3")
     stored = files_of(daemons, "manager3")
     assert daemons.start("manager3").wait(60) == 1
-    assert f"with other managers. Install Swarmlet 0.11 (commit {OLDEST_PEER_COMMIT})" in daemons.log(
-        "manager3"
+    assert (
+        f"with other managers. Install Swarmlet {OLDEST_PEER} (commit {OLDEST_PEER_COMMIT})"
+        in daemons.log("manager3")
     )
     assert files_of(daemons, "manager3") == stored
 
@@ -163,7 +163,9 @@ def test_a_refused_worker_keeps_its_tasks_until_it_is_upgraded(daemons, old):
     # Without that check, an only manager can skip releases.
     upgrade(daemons, ["manager1"], None)
 
-    assert "older than 0.11" in join(daemons.ready("worker2", build=old), manager, "worker", fails=True)
+    assert f"older than {OLDEST_PEER}" in join(
+        daemons.ready("worker2", build=old), manager, "worker", fails=True
+    )
     status = manager.swarmlet("status", "--format", "json", fails=True)
     assert (
         "Node worker1 runs Swarmlet 0.5.0, and gets no tasks" in status and "node upgrade worker1" in status
@@ -195,33 +197,20 @@ def test_a_refused_worker_keeps_its_tasks_until_it_is_upgraded(daemons, old):
     assert ("worker1", "0.5.0") in versions(manager) and programs() == running
 
     daemons.stop("worker1")
-    assert "the leader needs 0.11 or newer" in daemons.log("worker1")
+    assert f"the leader needs {OLDEST_PEER} or newer" in daemons.log("worker1")
     daemons.ready("worker1")
 
     manager.until(lambda: len(manager.tasks("all")) == 2, "a new task on the worker")
     assert programs() == running and {task["ID"] for task in manager.tasks("web")} == tasks
 
 
-def test_a_daemon_with_the_last_releases_level_gets_no_vote_and_no_session(daemons, tmp_path):
-    sources.extract(SAME_LEVEL_RELEASE, old := tmp_path / "old", "swarmlet")
-    sources.extract(OLDEST_PEER_COMMIT, last := tmp_path / "last", "swarmlet")
-    # A manager of the last release that is off keeps the level from rising.
-    first = daemons.ready("manager1", build=last)
-    first.swarmlet("swarm", "init")
-    for name in MANAGERS[1:]:
-        join(daemons.ready(name, build=last), first, "manager")
-    first.until(lambda: len(versions(first)) == len(MANAGERS), "all nodes")
-    upgrade(daemons, MANAGERS[:2], None)
-    daemons.stop("manager3")
-    first.until(lambda: "Unreachable" in first.swarmlet("node", "ls"), "a leader of this version")
-    joiner = daemons.ready("worker1", build=old)
+def test_the_release_before_the_last_and_this_one_do_not_join_each_other(daemons, tmp_path):
+    sources.extract(RELEASE_BEFORE_LAST, old := tmp_path / "old", "swarmlet")
+    new_manager, old_manager = daemons.ready("manager1"), daemons.ready("manager2", build=old)
+    for manager in (new_manager, old_manager):
+        manager.swarmlet("swarm", "init")
+    new_node, old_node = daemons.ready("worker1"), daemons.ready("worker2", build=old)
 
-    assert "runs Swarmlet 0.10" in join(joiner, first, "manager", fails=True)
-    first.until(lambda: "worker1" not in first.swarmlet("node", "ls"), "the end of its entry")
-    join(daemons.ready("worker2", build=last), first, "manager")
-
-    join(joiner, first, "worker")
-    first.until(lambda: "0.10.0" in first.swarmlet("node", "ls"), "its version")
-    assert "node upgrade worker1" in first.swarmlet("status", "--format", "json", fails=True)
-    daemons.stop("worker1")
-    assert "the leader needs 0.11 or newer" in daemons.log("worker1")
+    for role in ("manager", "worker"):
+        assert f"older than {OLDEST_PEER}" in join(old_node, new_manager, role, fails=True)
+        assert WAY_FORWARD in join(new_node, old_manager, role, fails=True)

@@ -10,6 +10,7 @@ import pytest
 import requests
 
 from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.releases import OLDEST_PEER
 from tests.released import DIRECTORY, RELEASES, sources
 from tests.released.sources import LAST_RELEASE
 
@@ -81,7 +82,7 @@ def test_the_directories_of_three_managers_open_after_the_last_release(daemons, 
         flags[name] = ["--listen-addr", address, "--advertise-addr", address]
     assert daemons.start("manager1", flags=flags["manager1"]).wait(60) == 1
     node, *_ = [daemons.ready(name, flags=flags[name], build=last) for name in flags]
-    node.until(lambda: node.swarmlet("node", "ls").count("0.11.0") == 3, "three upgraded managers")
+    node.until(lambda: node.swarmlet("node", "ls").count(f"{OLDEST_PEER}.0") == 3, "three upgraded managers")
     daemons.lose_power()
 
     node, *_ = [daemons.ready(name, flags=flags[name]) for name in flags]

@@ -22,7 +22,6 @@ from tests.network.compose.folder_lab import (
     upgrade,
 )
 from tests.network.lab_projects import Project
-from tests.released.sources import LAST_RELEASE
 from tests.unit.compose.up.temporary_projects import commit, git
 
 __all__ = ["lab", "old_lab", "project"]
@@ -423,7 +422,7 @@ def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_l
     assert not list(lab.directory.glob("**/kept/**/upload*"))
 
 
-@pytest.mark.parametrize("old_lab", [LAST_RELEASE], indirect=True)
+@pytest.mark.parametrize("old_lab", ["ccddd9da"], ids=["0.11"], indirect=True)
 def test_an_upgrade_moves_no_replica_and_names_the_folders_that_are_split(old_lab, tmp_path):
     names = ("one", "both", "logs")
     services = (

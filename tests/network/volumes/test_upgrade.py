@@ -1,10 +1,9 @@
-"""The upgrade from the last release pins data where it is in use, and moves no task."""
+"""The upgrade from 0.11 pins data where it is in use, and moves no task."""
 
 import pytest
 
 from tests.network.compose.folder_lab import QUICK, old_lab, other, up_with_old_client, upgrade
 from tests.network.lab_projects import Project
-from tests.released import sources
 
 __all__ = ["old_lab"]
 
@@ -22,7 +21,7 @@ services:
 FILES = {"db": "/var/lib/mysql/row", "blog_routed": "/content/row", "blog_seeded": "/app/media/row"}
 
 
-@pytest.mark.parametrize("old_lab", [sources.LAST_RELEASE], indirect=True)
+@pytest.mark.parametrize("old_lab", ["ccddd9da"], ids=["0.11"], indirect=True)
 def test_databases_and_written_anonymous_volumes_stay_where_they_are(old_lab, tmp_path):
     lab = old_lab
 

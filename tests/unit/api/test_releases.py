@@ -6,13 +6,13 @@ from swarmlet.api.releases import OLDEST_PEER_COMMIT, is_too_old, parse_version
 from tests.released.sources import LAST_RELEASE
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.9.0", "0.10.0+9999.g6be63ce"])
+@pytest.mark.parametrize("version", ["0.1.0", "0.9.0", "0.11.0+9999.gccddd9d"])
 def test_releases_before_the_last_are_too_old(version):
     assert is_too_old(version)
 
 
 @pytest.mark.parametrize(
-    "version", ["0.11.0", "0.11.0+1.gabcdef0", "0.11.0.dev1", "0.100.0", "1.0.0", "", "x"]
+    "version", ["0.12.0", "0.12.0+1.gabcdef0", "0.12.0.dev1", "0.100.0", "1.0.0", "", "x"]
 )
 def test_later_and_unknown_versions_are_not_too_old(version):
     assert not is_too_old(version)

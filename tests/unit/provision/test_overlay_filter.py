@@ -13,7 +13,7 @@ UPGRADE = ("node", "upgrade", "--no-drain", "--wait-timeout", "1ms")
 
 @pytest.fixture
 def objects():
-    return list(nodes("0.11.0"))
+    return list(nodes("0.12.0"))
 
 
 @pytest.fixture

@@ -175,7 +175,7 @@ def test_node_ls_lists_the_hosts_that_need_a_reboot_without_changing_its_table(c
 
 
 @pytest.mark.parametrize("command", [REBOOT_ALL, ("node", "upgrade", "--wait-timeout", "1ms")])
-@pytest.mark.parametrize("objects", [list(nodes("0.11.0"))])
+@pytest.mark.parametrize("objects", [list(nodes("0.12.0"))])
 def test_managers_that_will_come_back_locked_are_listed_before_the_reboot(cluster, hosts, command):
     def lock(it):
         it.spec.encryption_config.auto_lock_managers = True

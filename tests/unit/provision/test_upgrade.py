@@ -25,7 +25,7 @@ SECOND_NS = 1_000_000_000
 
 @pytest.fixture
 def objects():
-    return list(nodes("0.11.0+1358.gccddd9d"))
+    return list(nodes("0.12.0+1358.g13a8ae9"))
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def step(cluster, monkeypatch):
 
 
 def plan_of(**changes):
-    host = {"version": "0.12.0", "is_current": False, "may_downgrade": False, **changes}
+    host = {"version": "0.13.0", "is_current": False, "may_downgrade": False, **changes}
     hosts = [{"name": name, "node": name, **host} for name in NAMES]
     return "plan", base64.b64encode(json.dumps(hosts).encode()).decode()
 
@@ -118,10 +118,10 @@ def test_command_and_playbook_restart_no_manager_while_another_is_down(cluster, 
 
 @pytest.mark.parametrize("name", ["two", "worker"])
 def test_a_node_before_the_last_release_stops_the_command_and_the_playbook(cluster, hosts, step, name):
-    hosts.set_version(name, "0.10.0+9999.g6be63ce")
+    hosts.set_version(name, "0.11.0+9999.gccddd9d")
 
     for refusal in (cluster.run(*UPGRADE).stderr, step(*plan_of())):
-        assert f"{name} runs Swarmlet 0.10, and" in refusal and "(commit ccddd9da)" in refusal
+        assert f"{name} runs Swarmlet 0.11, and" in refusal and "(commit 13a8ae99)" in refusal
     assert hosts.restarted == []
 
 
@@ -192,7 +192,7 @@ def test_a_nodes_ssh_login_is_derived_from_the_users_login_to_the_manager(
 
 @pytest.mark.parametrize("named", [(), ("two",), ("root@two",)])
 def test_a_down_node_whose_python_has_changed_is_repaired_first(cluster, hosts, named):
-    hosts.broken["two"] = "0.11.0-0123abcd"
+    hosts.broken["two"] = "0.12.0-0123abcd"
     hosts.set_state("two", pb.NODE_STATE_DOWN)
 
     result = cluster.run(*UPGRADE, *named)
@@ -211,7 +211,7 @@ def test_a_node_whose_python_has_changed_is_not_downgraded_without_force(cluster
 
 
 def test_a_node_that_still_runs_with_its_former_python_gets_advice_that_works(cluster, hosts):
-    hosts.broken["two"] = "0.11.0-0123abcd"
+    hosts.broken["two"] = "0.12.0-0123abcd"
 
     advice = cluster.run(*UPGRADE).output.split('run "swarmlet ')[1].split('"')[0]
 

@@ -33,7 +33,7 @@ from tests.sim.harness.world.volumes import VolumeEngine
 
 KILLED = 137
 _CHANGES = {operation.rpc for operation in OPERATIONS if operation.is_change} - {"ExportVolume"}
-_OLD_VERSION = "0.11.0"
+_OLD_VERSION = "0.12.0"
 
 
 class Trial:

@@ -98,7 +98,7 @@ def test_a_replica_gets_a_path_of_its_own_unless_the_files_were_there_first(clus
     assert len(places(cluster, "web")) == count
 
 
-def test_a_node_of_the_last_release_may_have_the_files(cluster):
+def test_a_node_that_reports_no_paths_may_have_the_files(cluster):
     change(cluster, node(cluster, "a"), lambda n: setattr(n.description.volumes, "checks_mounts", False))
     report(cluster, "c", of="bc")
 

@@ -250,7 +250,7 @@ def test_replicas_spread_after_a_single_one_has_written_only_caches_and_join_for
     assert places(cluster, "web") == [writer] * 3
 
 
-def split_under_the_last_release(cluster):
+def split_under_release_0_11(cluster):
     """Leaves a claim on a, and a task on b that had written to its own copy before it could follow."""
     start(cluster, a_sharer(on="a"), a_sharer("worker"))
     (task,) = cluster.running("worker")
@@ -264,7 +264,7 @@ def split_under_the_last_release(cluster):
 
 
 def test_an_upgrade_moves_no_task_to_a_claimed_copy_that_has_only_logs_too(cluster):
-    split_under_the_last_release(cluster)
+    split_under_release_0_11(cluster)
 
     for upgraded in "ba":
         report(cluster, upgraded, writes=pb.FOLDER_WRITES_SCRATCH)
@@ -273,7 +273,7 @@ def test_an_upgrade_moves_no_task_to_a_claimed_copy_that_has_only_logs_too(clust
 
 
 def test_a_task_with_only_logs_joins_the_claimed_copy_once_that_is_known_to_have_data(cluster):
-    split_under_the_last_release(cluster)
+    split_under_release_0_11(cluster)
 
     report(cluster, "b", writes=pb.FOLDER_WRITES_SCRATCH)
     report(cluster, "a", writes=pb.FOLDER_WRITES_DATA)

@@ -227,7 +227,7 @@ def test_a_release_may_move_a_port_together_with_its_callers(fields):
     assert expected(known, **fields).required == [80]
 
 
-def test_calls_reported_by_nodes_of_the_last_release_count_only_while_no_caller_is_known():
+def test_calls_reported_by_nodes_of_earlier_releases_count_only_while_no_caller_is_known():
     known = learned(replica(80, 9010, called=[80, 9010]))
 
     assert expected(known, digest=EARLIER) == pb.ExpectedPorts(movable=[80, 9010])
