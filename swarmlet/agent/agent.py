@@ -320,8 +320,6 @@ class Agent:
                 description=self._description,
                 address=self._address,
                 boot_id=self._boot_id,
-                takes_changes=True,
-                checks_tasks=True,
                 clock=self._clock.report(),
                 services_digest=self._worker.services_digest,
                 nodes_digest=self._worker.nodes_digest,

@@ -14,7 +14,6 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.api.last_release import decoded_endpoints
 from swarmlet.network.table import EndpointTable
 
 _SUFFIX = ".task"
@@ -127,9 +126,11 @@ class TableFile:
         except DecodeError:
             log.warning("the last endpoint table is damaged and not used", path=str(self._path))
             return None
+        for service in assignments.services:
+            _decode_routes(service)
         other_nodes = {node.node_id: node for node in assignments.nodes_without_overlays}
         return EndpointTable(
-            [decoded_endpoints(service) for service in assignments.services],
+            list(assignments.services),
             {network.id: network for network in assignments.networks},
             {node.node_id: node for node in assignments.nodes},
             publish_ipv6=assignments.publish_ipv6,
@@ -155,6 +156,19 @@ class TableFile:
         except OSError as error:
             # Only a daemon that starts while no manager answers needs it.
             log.error("cannot save the endpoint table", path=str(self._path), error=str(error))
+
+
+def _decode_routes(service: pb.ServiceEndpoints) -> None:
+    """Rewrites the routes of an entry that 0.11 or an earlier release has saved.
+
+    Those wrote a wildcard's "*." as "_.", and let a placeholder without port and options follow some routes.
+    """
+    routes = [route for route in service.routes if route.target_port or route.HasField("options")]
+    for route in routes:
+        if route.host.startswith("_."):
+            route.host = "*" + route.host.removeprefix("_")
+    service.ClearField("routes")
+    service.routes.extend(routes)
 
 
 def _replace(path: Path, content: bytes) -> None:

@@ -23,7 +23,6 @@ from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, retry_until_done
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.api.last_release import decoded_endpoints
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.rules.data.volumes import volume_names, written_names
@@ -118,7 +117,7 @@ class Worker:
         _update(self._secrets, assignments.removed_secret_ids, secrets)
         configs = {config.id: config for config in assignments.configs}
         _update(self._configs, assignments.removed_config_ids, configs)
-        services = {service.service_id: decoded_endpoints(service) for service in assignments.services}
+        services = {service.service_id: service for service in assignments.services}
         _update(self._services, assignments.removed_service_ids, services)
         for change in assignments.changed_services:
             entry = self._services.get(change.service_id)

@@ -57,4 +57,4 @@ ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "swarmlet swarm leave" '
     "to leave this swarm and join another one."
 )
-"""Docker's words. `node add` recognizes them, also from daemons of 0.11."""
+"""Docker's words. `node add` recognizes them, also from daemons of other releases."""

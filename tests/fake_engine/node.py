@@ -156,7 +156,7 @@ class _Manager(FakeManager):
     async def receive(self, message):
         await super().receive(message)
         if message.HasField("hello"):
-            info = pb.SessionInfo(heartbeat_period_ns=self.heartbeat_seconds * 10**9, evicts_unhealthy=True)
+            info = pb.SessionInfo(heartbeat_period_ns=self.heartbeat_seconds * 10**9)
             self.say(pb.ManagerMessage(session=info))
             self._node.send_tasks()
         elif message.HasField("description"):

@@ -2902,6 +2902,8 @@ Global___RemoveVolumeRequest: _TypeAlias = RemoveVolumeRequest  # noqa: Y015
 
 @_typing.final
 class MoveVolumeRequest(_message.Message):
+    """Also moves the other volumes of the volume's services. If there are any, the first response is a proposal."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
@@ -2909,15 +2911,12 @@ class MoveVolumeRequest(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
-    TAKES_OTHERS_FIELD_NUMBER: _builtins.int
     ACCEPTED_CLAIM_IDS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     name: _builtins.str
     replica: _builtins.int
     node: _builtins.str
     cancel: _builtins.bool
-    takes_others: _builtins.bool
-    """Also moves the other volumes of its services. If there are any, the first answer is a proposal."""
     @_builtins.property
     def accepted_claim_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The `claim_ids` of a proposal that the user has accepted."""
@@ -2930,12 +2929,11 @@ class MoveVolumeRequest(_message.Message):
         replica: _builtins.int = ...,
         node: _builtins.str = ...,
         cancel: _builtins.bool = ...,
-        takes_others: _builtins.bool = ...,
         accepted_claim_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_claim_ids", b"accepted_claim_ids", "cancel", b"cancel", "name", b"name", "node", b"node", "operation_id", b"operation_id", "replica", b"replica", "takes_others", b"takes_others"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_claim_ids", b"accepted_claim_ids", "cancel", b"cancel", "name", b"name", "node", b"node", "operation_id", b"operation_id", "replica", b"replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -155,19 +155,15 @@ class Hello(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     BOOT_ID_FIELD_NUMBER: _builtins.int
-    TAKES_CHANGES_FIELD_NUMBER: _builtins.int
     SERVICES_DIGEST_FIELD_NUMBER: _builtins.int
     NODES_DIGEST_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
     HAS_REPORTED_ALL_FIELD_NUMBER: _builtins.int
-    CHECKS_TASKS_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Where the agent is reached by others; empty: as the manager sees it."""
     boot_id: _builtins.str
     """Per daemon start."""
-    takes_changes: _builtins.bool
-    """The agent takes up ServiceEndpointsChanges."""
     services_digest: _builtins.bytes
     """Of the last Assignments that the agent took up: a manager need not repeat what it still has."""
     nodes_digest: _builtins.bytes
@@ -175,8 +171,6 @@ class Hello(_message.Message):
     """Of this session; unspecified if the agent cannot change to the other one."""
     has_reported_all: _builtins.bool
     """This daemon has had a session before, and the managers have confirmed every status of its tasks."""
-    checks_tasks: _builtins.bool
-    """The agent answers NodeStatus.returned_at."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
     @_builtins.property
@@ -189,17 +183,15 @@ class Hello(_message.Message):
         description: _objects_pb2.NodeDescription | None = ...,
         address: _builtins.str = ...,
         boot_id: _builtins.str = ...,
-        takes_changes: _builtins.bool = ...,
         services_digest: _builtins.bytes = ...,
         nodes_digest: _builtins.bytes = ...,
         transport: Global___SessionTransport.ValueType = ...,
         has_reported_all: _builtins.bool = ...,
-        checks_tasks: _builtins.bool = ...,
         clock: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "checks_tasks", b"checks_tasks", "clock", b"clock", "description", b"description", "has_reported_all", b"has_reported_all", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "clock", b"clock", "description", b"description", "has_reported_all", b"has_reported_all", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -546,7 +538,6 @@ class SessionInfo(_message.Message):
     IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
     WATCHED_PATHS_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
-    EVICTS_UNHEALTHY_FIELD_NUMBER: _builtins.int
     heartbeat_period_ns: _builtins.int
     trusted_roots_pem: _builtins.bytes
     """PEM of every root certificate that the node is to trust."""
@@ -560,8 +551,6 @@ class SessionInfo(_message.Message):
     """Where all other calls of this service go; empty: to the manager of the session."""
     transport: Global___SessionTransport.ValueType
     """For the agent's next session. Leaders that leave it unspecified expect the stream."""
-    evicts_unhealthy: _builtins.bool
-    """Always true; see swarmlet/api/last_release.py."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -595,11 +584,10 @@ class SessionInfo(_message.Message):
         image_cleanup: _specs_pb2.ImageCleanup | None = ...,
         watched_paths: _abc.Iterable[_builtins.str] | None = ...,
         transport: Global___SessionTransport.ValueType = ...,
-        evicts_unhealthy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image_cleanup", b"image_cleanup", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_unhealthy", b"evicts_unhealthy", "generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "image_cleanup", b"image_cleanup", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem", "watched_paths", b"watched_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "image_cleanup", b"image_cleanup", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem", "watched_paths", b"watched_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -771,7 +759,6 @@ class ServiceEndpoints(_message.Message):
     MODE_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
-    IPV6_PORTS_FIELD_NUMBER: _builtins.int
     LOCAL_NETWORKS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     service_name: _builtins.str
@@ -788,13 +775,7 @@ class ServiceEndpoints(_message.Message):
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Route]:
-        """Every node is told of a service that has some. Routers reach its tasks on the ingress network.
-        A leader of 0.11 encodes them: see swarmlet/api/last_release.py.
-        """
-
-    @_builtins.property
-    def ipv6_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
-        """Those of `ports` that have an IPv6 host address. Only from a leader of 0.11."""
+        """Every node is told of a service that has some. Routers reach its tasks on the ingress network."""
 
     @_builtins.property
     def local_networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceNetwork]:
@@ -811,12 +792,11 @@ class ServiceEndpoints(_message.Message):
         mode: _specs_pb2.EndpointMode.ValueType = ...,
         stack: _builtins.str = ...,
         routes: _abc.Iterable[_specs_pb2.Route] | None = ...,
-        ipv6_ports: _abc.Iterable[_specs_pb2.PortConfig] | None = ...,
         local_networks: _abc.Iterable[Global___ServiceNetwork] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "ipv6_ports", b"ipv6_ports", "local_networks", b"local_networks", "mode", b"mode", "networks", b"networks", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "local_networks", b"local_networks", "mode", b"mode", "networks", b"networks", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1043,7 +1023,7 @@ class Assignments(_message.Message):
     """When complete: as in ClusterSpec."""
     overlay_filter: _builtins.bool
     lists_all_nodes: _builtins.bool
-    """When complete: the leader sends `nodes_without_overlays`."""
+    """Only in the table that a node saves: `nodes_without_overlays` is known. Early releases did not save it."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Task]: ...
     @_builtins.property

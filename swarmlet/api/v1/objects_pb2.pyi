@@ -84,7 +84,7 @@ class _FolderWrites:
 class _FolderWritesEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FolderWrites.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     FOLDER_WRITES_UNSPECIFIED: _FolderWrites.ValueType  # 0
-    """Nothing, or the node cannot tell, as those of 0.11."""
+    """Nothing, or unknown, as in a description that 0.11 has stored."""
     FOLDER_WRITES_SCRATCH: _FolderWrites.ValueType  # 1
     """Only caches, logs and pid files."""
     FOLDER_WRITES_DATA: _FolderWrites.ValueType  # 2
@@ -96,7 +96,7 @@ class FolderWrites(_FolderWrites, metaclass=_FolderWritesEnumTypeWrapper):
     """What tasks have written to a node's copy of a project's folder."""
 
 FOLDER_WRITES_UNSPECIFIED: FolderWrites.ValueType  # 0
-"""Nothing, or the node cannot tell, as those of 0.11."""
+"""Nothing, or unknown, as in a description that 0.11 has stored."""
 FOLDER_WRITES_SCRATCH: FolderWrites.ValueType  # 1
 """Only caches, logs and pid files."""
 FOLDER_WRITES_DATA: FolderWrites.ValueType  # 2

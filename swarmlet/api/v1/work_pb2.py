@@ -27,15 +27,15 @@ from swarmlet.api.v1 import objects_pb2 as swarmlet_dot_api_dot_v1_dot_objects__
 from swarmlet.api.v1 import operations_pb2 as swarmlet_dot_api_dot_v1_dot_operations__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aswarmlet/api/v1/work.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dswarmlet/api/v1/objects.proto\x1a swarmlet/api/v1/operations.proto\"\xc9\x03\n\x04Work\x12\n\n\x02id\x18\x01 \x01(\t\x12%\n\x07version\x18\x02 \x01(\x0b\x32\x14.swarmlet.v1.Version\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x04spec\x18\x05 \x01(\x0b\x32\x15.swarmlet.v1.WorkSpec\x12#\n\x06\x61uthor\x18\x06 \x01(\x0b\x32\x13.swarmlet.v1.Author\x12%\n\x05state\x18\x07 \x01(\x0e\x32\x16.swarmlet.v1.WorkState\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhas_changes\x18\n \x01(\x08\x12\x0c\n\x04turn\x18\x0b \x01(\t\x12\x14\n\x0covertaken_by\x18\x0c \x01(\t\x12$\n\tdisplaced\x18\r \x01(\x0b\x32\x11.swarmlet.v1.Work\"\x84\x01\n\x08WorkSpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\t\x12\x12\n\nis_partial\x18\x04 \x01(\x08\x12\x10\n\x08node_ids\x18\x05 \x03(\t\x12%\n\x07removal\x18\x06 \x01(\x0b\x32\x14.swarmlet.v1.Removal\"N\n\x07Removal\x12\x0c\n\x04keys\x18\x01 \x03(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x0f\n\x07volumes\x18\x03 \x03(\t\x12\x12\n\nconfig_ids\x18\x04 \x03(\t\"\x1e\n\x0eGetWorkRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"r\n\x0fGetWorkResponse\x12\x1f\n\x04work\x18\x01 \x01(\x0b\x32\x11.swarmlet.v1.Work\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0cis_supported\x18\x03 \x01(\x08\"\x8e\x01\n\x10\x42\x65ginWorkRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.swarmlet.v1.WorkSpec\x12\x0f\n\x07seen_id\x18\x03 \x01(\t\x12.\n\nstarted_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"T\n\x11\x42\x65ginWorkResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12$\n\tovertaken\x18\x03 \x01(\x0b\x32\x11.swarmlet.v1.Work\"\xaa\x01\n\x11UpdateWorkRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12%\n\x05state\x18\x03 \x01(\x0e\x32\x16.swarmlet.v1.WorkState\x12\x11\n\x04turn\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x19\n\x11restarted_node_id\x18\x05 \x01(\t\x12\x15\n\rlease_seconds\x18\x06 \x01(\rB\x07\n\x05_turn\"5\n\x12UpdateWorkResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x10\n\x08obstacle\x18\x02 \x01(\t*o\n\tWorkState\x12\x16\n\x12WORK_STATE_RUNNING\x10\x00\x12\x1a\n\x16WORK_STATE_INTERRUPTED\x10\x01\x12\x15\n\x11WORK_STATE_FAILED\x10\x02\x12\x17\n\x13WORK_STATE_FINISHED\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aswarmlet/api/v1/work.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dswarmlet/api/v1/objects.proto\x1a swarmlet/api/v1/operations.proto\"\xc9\x03\n\x04Work\x12\n\n\x02id\x18\x01 \x01(\t\x12%\n\x07version\x18\x02 \x01(\x0b\x32\x14.swarmlet.v1.Version\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x04spec\x18\x05 \x01(\x0b\x32\x15.swarmlet.v1.WorkSpec\x12#\n\x06\x61uthor\x18\x06 \x01(\x0b\x32\x13.swarmlet.v1.Author\x12%\n\x05state\x18\x07 \x01(\x0e\x32\x16.swarmlet.v1.WorkState\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhas_changes\x18\n \x01(\x08\x12\x0c\n\x04turn\x18\x0b \x01(\t\x12\x14\n\x0covertaken_by\x18\x0c \x01(\t\x12$\n\tdisplaced\x18\r \x01(\x0b\x32\x11.swarmlet.v1.Work\"\x84\x01\n\x08WorkSpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\t\x12\x12\n\nis_partial\x18\x04 \x01(\x08\x12\x10\n\x08node_ids\x18\x05 \x03(\t\x12%\n\x07removal\x18\x06 \x01(\x0b\x32\x14.swarmlet.v1.Removal\"N\n\x07Removal\x12\x0c\n\x04keys\x18\x01 \x03(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x0f\n\x07volumes\x18\x03 \x03(\t\x12\x12\n\nconfig_ids\x18\x04 \x03(\t\"\x1e\n\x0eGetWorkRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"p\n\x0fGetWorkResponse\x12\x1f\n\x04work\x18\x01 \x01(\x0b\x32\x11.swarmlet.v1.Work\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampJ\x04\x08\x03\x10\x04R\x0cis_supported\"\x8e\x01\n\x10\x42\x65ginWorkRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.swarmlet.v1.WorkSpec\x12\x0f\n\x07seen_id\x18\x03 \x01(\t\x12.\n\nstarted_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"T\n\x11\x42\x65ginWorkResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12$\n\tovertaken\x18\x03 \x01(\x0b\x32\x11.swarmlet.v1.Work\"\xaa\x01\n\x11UpdateWorkRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12%\n\x05state\x18\x03 \x01(\x0e\x32\x16.swarmlet.v1.WorkState\x12\x11\n\x04turn\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x19\n\x11restarted_node_id\x18\x05 \x01(\t\x12\x15\n\rlease_seconds\x18\x06 \x01(\rB\x07\n\x05_turn\"5\n\x12UpdateWorkResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x10\n\x08obstacle\x18\x02 \x01(\t*o\n\tWorkState\x12\x16\n\x12WORK_STATE_RUNNING\x10\x00\x12\x1a\n\x16WORK_STATE_INTERRUPTED\x10\x01\x12\x15\n\x11WORK_STATE_FAILED\x10\x02\x12\x17\n\x13WORK_STATE_FINISHED\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmlet.api.v1.work_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_WORKSTATE']._serialized_start=1423
-  _globals['_WORKSTATE']._serialized_end=1534
+  _globals['_WORKSTATE']._serialized_start=1421
+  _globals['_WORKSTATE']._serialized_end=1532
   _globals['_WORK']._serialized_start=142
   _globals['_WORK']._serialized_end=599
   _globals['_WORKSPEC']._serialized_start=602
@@ -45,13 +45,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETWORKREQUEST']._serialized_start=816
   _globals['_GETWORKREQUEST']._serialized_end=846
   _globals['_GETWORKRESPONSE']._serialized_start=848
-  _globals['_GETWORKRESPONSE']._serialized_end=962
-  _globals['_BEGINWORKREQUEST']._serialized_start=965
-  _globals['_BEGINWORKREQUEST']._serialized_end=1107
-  _globals['_BEGINWORKRESPONSE']._serialized_start=1109
-  _globals['_BEGINWORKRESPONSE']._serialized_end=1193
-  _globals['_UPDATEWORKREQUEST']._serialized_start=1196
-  _globals['_UPDATEWORKREQUEST']._serialized_end=1366
-  _globals['_UPDATEWORKRESPONSE']._serialized_start=1368
-  _globals['_UPDATEWORKRESPONSE']._serialized_end=1421
+  _globals['_GETWORKRESPONSE']._serialized_end=960
+  _globals['_BEGINWORKREQUEST']._serialized_start=963
+  _globals['_BEGINWORKREQUEST']._serialized_end=1105
+  _globals['_BEGINWORKRESPONSE']._serialized_start=1107
+  _globals['_BEGINWORKRESPONSE']._serialized_end=1191
+  _globals['_UPDATEWORKREQUEST']._serialized_start=1194
+  _globals['_UPDATEWORKREQUEST']._serialized_end=1364
+  _globals['_UPDATEWORKRESPONSE']._serialized_start=1366
+  _globals['_UPDATEWORKRESPONSE']._serialized_end=1419
 # @@protoc_insertion_point(module_scope)

@@ -222,9 +222,6 @@ class GetWorkResponse(_message.Message):
 
     WORK_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
-    IS_SUPPORTED_FIELD_NUMBER: _builtins.int
-    is_supported: _builtins.bool
-    """Always true; see swarmlet/api/last_release.py."""
     @_builtins.property
     def work(self) -> Global___Work:
         """Absent if the subject has no record."""
@@ -236,11 +233,10 @@ class GetWorkResponse(_message.Message):
         *,
         work: Global___Work | None = ...,
         time: _timestamp_pb2.Timestamp | None = ...,
-        is_supported: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_supported", b"is_supported", "time", b"time", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

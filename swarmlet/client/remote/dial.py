@@ -3,7 +3,6 @@
 Attempts for several hosts can run at the same time. They send nothing but that one request.
 """
 
-import base64
 import contextlib
 import os
 import re
@@ -12,7 +11,6 @@ import socket
 import tempfile
 import threading
 import time
-from pathlib import Path
 
 from swarmlet.api.v1 import control_pb2
 from swarmlet.client.errors import CliError
@@ -38,11 +36,9 @@ class DialFailed(CliError):
 class Attempt:
     """A connection attempt to one host. `connect` blocks; the other methods are for another thread."""
 
-    def __init__(self, host: Destination, *, is_interactive: bool, without_relay: set[str]) -> None:
-        """Prepares the attempt, which adds the host's URL to `without_relay` if it lacks `dial-stdio`."""
+    def __init__(self, host: Destination, *, is_interactive: bool) -> None:
         self.host = host
         self.is_interactive = is_interactive
-        self._without_relay = without_relay
         self._login: session.Login | None = None
         self._stream: socket.socket | None = None
         self._is_cancelled = False
@@ -67,10 +63,6 @@ class Attempt:
         try:
             return self._start_relay()
         except DialFailed as failure:
-            # A release without `system dial-stdio` has no other way to say so.
-            if "unknown command" in str(failure) and self.host.url not in self._without_relay:
-                self._without_relay.add(self.host.url)
-                return self.connect()
             # The shared connection may be from before the host's last boot, or from before the user
             # joined the group: a session has the groups of its login.
             if self._is_cancelled or not was_shared or failure.status not in (relay.DENIED, FAILED):
@@ -82,7 +74,6 @@ class Attempt:
     def _start_relay(self) -> Connection:
         """Logs in if needed, runs the relay on the host, and waits for its greeting. Raises DialFailed."""
         host = self.host
-        command = _inline_relay_command(host) if host.url in self._without_relay else host.dial_command
         with tempfile.TemporaryFile() as errors:
             try:
                 if not session.is_shared(host):
@@ -90,7 +81,7 @@ class Attempt:
                     self._login.wait()
                 if self._is_cancelled:
                     raise DialFailed("cancelled")
-                opened, pid = host.open(command, errors.fileno())
+                opened, pid = host.open(host.dial_command, errors.fileno())
             except (session.SshFailed, OSError) as error:
                 raise DialFailed(str(error)) from None
             stream = self._stream = socket.socket(fileno=opened.detach())
@@ -135,12 +126,3 @@ def _await_greeting(stream: socket.socket) -> bool:
             if time.monotonic() > deadline:
                 raise TimeoutError
     return False
-
-
-def _inline_relay_command(host: Destination) -> str:
-    """Returns a command that carries the relay's source.
-
-    For hosts whose version has no `system dial-stdio`. Encoded, so that every shell passes it on whole.
-    """
-    source = base64.b64encode(Path(relay.__file__).read_bytes()).decode()
-    return f"python3 -I -c 'import base64; exec(base64.b64decode(\"{source}\"))' {host.socket}"

@@ -64,7 +64,6 @@ class Managers:
         """Hosts that were still silent when another one had answered."""
         self._error: CliError | None = None
         self._first: Connection | None = None
-        self._without_relay: set[str] = set()
         self._lock = threading.Lock()
 
     def await_restart(self, timeout_seconds: float) -> None:
@@ -147,9 +146,7 @@ class Managers:
                     ):
                         # Asking it again would take the whole timeout for connecting.
                         continue
-                    running.append(
-                        Attempt(host, is_interactive=not running, without_relay=self._without_relay)
-                    )
+                    running.append(Attempt(host, is_interactive=not running))
                     threading.Thread(target=self._run, args=(running[-1], outcomes), daemon=True).start()
                     if waiting and host.url in ssh.silent_urls:
                         ssh.silent_urls.remove(host.url)

@@ -1,7 +1,6 @@
 """`swarmlet system dial-stdio`: connects standard input and output to this host's daemon.
 
-It imports nothing of Swarmlet and nothing slow: it starts for every command, and its source is sent to hosts
-whose version does not have it.
+It imports nothing of Swarmlet and nothing slow: it starts for every command.
 """
 
 import os
@@ -84,7 +83,3 @@ def _not_running(path: str) -> int:
 def _fail(status: int, reason: str) -> int:
     print(reason, file=sys.stderr, flush=True)
     return status
-
-
-if __name__ == "__main__":
-    os._exit(relay(*sys.argv[1:]))

@@ -27,7 +27,7 @@ class CommandRecords(ControlBase):
     async def get_work(self, request: pb.GetWorkRequest) -> pb.GetWorkResponse:
         """Returns the command record of a subject, such as a stack, and the manager's current time."""
         view = self.store.view
-        response = pb.GetWorkResponse(work=view.work.by_name(request.name), is_supported=True)
+        response = pb.GetWorkResponse(work=view.work.by_name(request.name))
         response.time.FromDatetime(self.now())
         return response
 

@@ -441,7 +441,6 @@ class Dispatcher:
             heartbeat_period_ns=int(period_seconds * 1e9),
             generation=self._generation(),
             transport=self.transport,
-            evicts_unhealthy=True,
             image_cleanup=(self.store.view.cluster() or pb.Cluster()).spec.image_cleanup,
             trusted_roots_pem=trusted_roots_pem,
             issuer_public_key=issuer_public_key,

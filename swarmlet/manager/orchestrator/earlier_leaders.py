@@ -1,6 +1,7 @@
-"""Derives the record of a replacement that a leader of 0.11 has begun, since that release stores none.
+"""Derives the record of a replacement that 0.11 or an earlier release has begun, since those stored none.
 
-Leadership may pass both ways during an upgrade, so every plan of a slot with two tasks asks here first.
+A state directory or a backup of such a release may have a slot with two tasks, so every plan of one checks
+here first.
 """
 
 from collections.abc import Sequence

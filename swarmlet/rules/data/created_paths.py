@@ -49,7 +49,7 @@ def path_holders(path: str, nodes: Iterable[pb.Node], constraints: Sequence[str]
 
 
 def lacks_path(node: pb.Node, path: str) -> bool:
-    """Whether the node has reported no files at the path. One of 0.11 reports nothing, and may have some."""
+    """Whether the node has reported no files at the path. One that reports no paths may have some."""
     inventory = node.description.volumes
     return inventory.checks_mounts and path not in inventory.filled_paths
 

@@ -269,12 +269,3 @@ def test_an_unknown_host_key_is_explained(user):
             refusal = user.swarmlet(*words, status=1)
 
             assert "Host key verification failed" in refusal and f'Run "ssh -p {port} ' in refusal
-
-
-def test_a_host_whose_version_has_no_relay_command_is_still_reachable(user):
-    with user.other_server("old") as port:
-        program = user.directory / "old/swarmlet"
-        program.write_text('#!/bin/sh\necho "swarmlet: unknown command: swarmlet $*" >&2\nexit 1\n')
-        program.chmod(0o755)
-
-        assert "web" in user.swarmlet("-H", user.url(port=port), "service", "ls")

@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -148,23 +147,12 @@ async def test_the_agent_continues_if_the_saved_table_cannot_be_applied(tmp_path
         await manager.until(lambda: manager.attempts == 3)
 
 
-async def test_the_network_gets_ports_and_routes_without_the_encodings_of_0_11(tmp_path: Path) -> None:
-    service = pb.ServiceEndpoints(service_id="s", ports=[pb.PortConfig(published_port=80, host_ip="::1")])
-    sent = pb.ServiceEndpoints.FromString(service.SerializeToString())
-    sent.ipv6_ports.extend(sent.ports)
-    sent.ports[0].host_ip = "192.0.0.8"
-    service.routes.add(host="*.a.test", target_port=80)
-    sent.routes.extend([pb.Route(host="_.a.test", target_port=80), pb.Route(host="_.a.test")])
+def test_the_routes_that_0_11_has_saved_are_loaded_without_its_encodings(tmp_path: Path) -> None:
     tables = TableFile(tmp_path / "endpoints", "boot-1")
-    manager, network = FakeManager(), _Listening()
+    encoded = [pb.Route(host="_.a.test", target_port=80), pb.Route(host="_.a.test")]
+    tables.save(EndpointTable([pb.ServiceEndpoints(service_id="s", routes=encoded)], {}, {}))
 
-    async with an_agent(manager, SimulatedRuntime("h"), tmp_path, network, tables=tables):
-        manager.assign(complete=True, publish_ipv6=True)
-        manager.assign(services=[sent])
-        await manager.until(lambda: 2 in manager.applied)
+    table = tables.load()
 
-    expected = EndpointTable([service], {}, {}, publish_ipv6=True, nodes_without_overlays={})
-    assert network.tables[-1] == tables.load() == expected
-    # That release has saved the routes as it got them.
-    tables.save(replace(expected, services=[sent]))
-    assert tables.load() == expected
+    service = pb.ServiceEndpoints(service_id="s", routes=[pb.Route(host="*.a.test", target_port=80)])
+    assert table == EndpointTable([service], {}, {})

@@ -8,7 +8,7 @@ from copy import deepcopy
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.client.client import Client
-from swarmlet.client.errors import CliError, DaemonError
+from swarmlet.client.errors import CliError
 from swarmlet.client.requests import stack_filter
 from swarmlet.compose.up.changes import listed
 from swarmlet.compose.up.ownership.nesting import shown
@@ -18,7 +18,6 @@ from swarmlet.rules.data.created_paths import created_paths
 from swarmlet.rules.data.folder_writes import FolderUser, find_split, has_several_tasks, needs_own_nodes
 from swarmlet.rules.data.volumes import local_mounts, reported_folder
 from swarmlet.store.volumes import ignores_claims
-from swarmlet.transport.ttrpc.blocking import StatusCode
 
 _NAMES_MAX = 10
 
@@ -158,18 +157,13 @@ def with_paths(client: Client, nodes: Sequence[pb.Node], specs: Iterable[pb.Serv
 
 
 def check_mounts(client: Client, nodes: Collection[pb.Node], check: pb.MountsCheck) -> list[pb.CheckedMounts]:
-    """Returns the answers of those nodes that are up. Nodes and managers of 0.11 give none."""
+    """Returns the answers of those nodes that are up."""
     ready = (node for node in nodes if node.status.state == pb.NODE_STATE_READY)
     node_ids = [node.id for node in ready if node.description.volumes.checks_mounts]
     if not node_ids:
         return []
     request = pb.CheckMountsRequest(node_ids=node_ids, check=check)
-    try:
-        return list(client.stream(client.control.CheckMounts, lambda: request))
-    except DaemonError as error:
-        if error.code is not StatusCode.UNIMPLEMENTED:
-            raise
-        return []
+    return list(client.stream(client.control.CheckMounts, lambda: request))
 
 
 def _mounts(spec: pb.TaskSpec, volume: str) -> list[pb.Mount]:

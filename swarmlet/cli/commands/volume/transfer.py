@@ -122,7 +122,6 @@ def move(
         node=node,
         replica=replica or 0,
         cancel=cancel,
-        takes_others=True,
     )
     begun = _begin_move(client, request)
     if cancel or flags["detach"]:

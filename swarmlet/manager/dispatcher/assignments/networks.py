@@ -111,7 +111,6 @@ class NetworkAssignments:
         parts.extend(self._send_services(assignments, near, 0))
         self._addresses_revision = None
         self._was_attached = self._is_attached()
-        assignments.lists_all_nodes = True
         if self._needs_addresses():
             addresses = self._source.addresses
             self._addresses_revision = addresses.revision

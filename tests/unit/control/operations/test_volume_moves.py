@@ -134,7 +134,7 @@ def with_two_volumes(**placement):
 
 
 async def propose(fixture, nodes):
-    request = pb.MoveVolumeRequest(operation_id="all", name="data", node="b", takes_others=True)
+    request = pb.MoveVolumeRequest(operation_id="all", name="data", node="b")
     return await anext(move_volume(fixture.store, nodes, request, own_id="a"))
 
 
@@ -203,7 +203,7 @@ SCALED_DOWN = pinned(DATA, WAL)
 )
 async def test_a_stopped_replica_moves_with_all_its_volumes(objects, names):
     fixture = fixture_with(a_host("c", *names), *objects, level=FEATURE_LEVEL)
-    request = pb.MoveVolumeRequest(operation_id="all", name=names[0], node="b", takes_others=True)
+    request = pb.MoveVolumeRequest(operation_id="all", name=names[0], node="b")
 
     response = await anext(
         move_volume(fixture.store, Nodes(c=pb.VolumeFacts(exists=True)), request, own_id="a")
@@ -252,7 +252,7 @@ async def test_the_advice_of_a_move_names_the_replica():
 async def test_a_stopped_service_that_cannot_run_on_the_target_gets_a_warning():
     fixture = fixture_with(a_database(constraints=["node.hostname==a"]))
 
-    request = pb.MoveVolumeRequest(operation_id="1", name="data", node="b", takes_others=True)
+    request = pb.MoveVolumeRequest(operation_id="1", name="data", node="b")
 
     response = await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
 

@@ -19,7 +19,7 @@ def drop_records(cluster):
 
 
 @pytest.mark.parametrize("order", [pb.UPDATE_ORDER_STOP_FIRST, pb.UPDATE_ORDER_START_FIRST])
-def test_an_update_completes_while_leadership_passes_both_ways(order):
+def test_an_update_completes_from_any_step_that_was_stored_without_records(order):
     with settled(a_web(3, order=order)) as cluster:
         cluster.update_service(image="sluggish:2")
 
