@@ -24,12 +24,6 @@ node's description says which level its version knows.
 """
 OLDEST_PEER_LEVEL = 11
 """The level of `releases.OLDEST_PEER`. Everything up to it is used without a check."""
-DEFAULT_PINS_LEVEL = 11
-"""Leaders of this level know a database's default claim. To an older one, it would hold every service."""
-CRON_TIMEOUT_LEVEL = 11
-"""Leaders of this level end a scheduled job's task at its timeout."""
-WRITTEN_VOLUMES_LEVEL = 11
-"""Leaders of this level pass an anonymous volume with an image's files on only to tasks of that image."""
 
 
 class VersionTooOld(FailedPrecondition):

@@ -11,7 +11,6 @@ for its route, and those that uncover an image's files in a project's folder.
 import posixpath
 
 from swarmlet.api import pb
-from swarmlet.api.features import WRITTEN_VOLUMES_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.data.storage import is_data_path
 from swarmlet.rules.data.volumes import inherits_unnamed, may_inherit_unnamed
@@ -77,9 +76,7 @@ def inherited_by(view: Tables, task: pb.Task) -> list[pb.UnnamedVolume]:
 
 def _keeps_written(view: Tables, task: pb.Task) -> bool:
     """Whether the task may be a project's replica whose written volumes are passed on."""
-    if STACK_LABEL not in task.service_labels or view.feature_level < WRITTEN_VOLUMES_LEVEL:
-        return False
-    return may_inherit_unnamed(task, placement_of(view, task))
+    return STACK_LABEL in task.service_labels and may_inherit_unnamed(task, placement_of(view, task))
 
 
 def _is_unwritten(view: Tables, task: pb.Task, claim: pb.VolumeClaim) -> bool:

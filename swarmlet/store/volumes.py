@@ -11,7 +11,6 @@ from contextlib import suppress
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.features import DEFAULT_PINS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import has_run, is_desired, is_desired_up, is_running
@@ -64,9 +63,7 @@ def is_pinned(view: Tables, placement: pb.Placement) -> bool:
 def pins_by_default(view: Tables, task: pb.Task, name: str) -> bool:
     """Whether the task claims this volume only because it has the database of the task's service."""
     service = view.services.get(task.service_id)
-    if service is None or view.feature_level < DEFAULT_PINS_LEVEL:
-        return False
-    if is_pinned(view, service.spec.task_template.placement):
+    if service is None or is_pinned(view, service.spec.task_template.placement):
         return False
     # The node rejects a task whose template fails.
     with suppress(InvalidArgument):

@@ -12,8 +12,7 @@ from enum import Flag, auto
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import CRON_TIMEOUT_LEVEL, require_feature
-from swarmlet.api.jobs import begin_run, is_empty_job, job_of, schedule_of
+from swarmlet.api.jobs import begin_run, is_empty_job, schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import is_rolling_back
@@ -139,8 +138,6 @@ def _check(
     if Scope.SETTINGS in scope:
         # The exception: a service whose privilege was withdrawn can only be changed so that it drops it.
         check_allowed(view, spec)
-        if job_of(spec.mode).schedule.timeout_ns:
-            require_feature("cron-timeout", CRON_TIMEOUT_LEVEL, view.feature_level)
         if refusal := second_writer_refusal(spec, current.spec, view.nodes):
             raise FailedPrecondition(refusal)
         for check in checks.service_support:

@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.features import DEFAULT_PINS_LEVEL
 from swarmlet.rules.data.default_pins import accepts_default_pins, default_pins, has_pin_choice
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.service_data import makes_dump
@@ -66,7 +65,7 @@ def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec
         for name in written_volumes(spec.task_template)
         if name not in mounted_names and not claim_of(view, VolumeKey(name))
     ]
-    is_decided = has_pin_choice(spec) or is_pinned(view, placement) or _default_pins(view, spec)
+    is_decided = has_pin_choice(spec) or is_pinned(view, placement) or _default_pins(spec)
     if not names or is_decided or not _changes_nodes(spec) or not _may_use_different_nodes(view, [placement]):
         return ""
     is_guarded = placement.HasField("single_writer") or kept_apart(spec)
@@ -148,8 +147,8 @@ def _changes_nodes(spec: pb.ServiceSpec) -> bool:
     return spec.mode.WhichOneof("mode") in ("replicated", "replicated_job")
 
 
-def _default_pins(view: Tables, spec: pb.ServiceSpec) -> list[str]:
-    return [mount.source for mount in default_pins(spec)] if view.feature_level >= DEFAULT_PINS_LEVEL else []
+def _default_pins(spec: pb.ServiceSpec) -> list[str]:
+    return [mount.source for mount in default_pins(spec)]
 
 
 def _binds_all(view: Tables, name: str, specs: list[pb.ServiceSpec]) -> bool:
@@ -158,7 +157,7 @@ def _binds_all(view: Tables, name: str, specs: list[pb.ServiceSpec]) -> bool:
     claim = claim_of(view, VolumeKey(name))
     if (claim is not None and not claim.database) or any(is_pinned(view, p) for p in placements):
         return not any(map(ignores_claims, placements))
-    has_default_claim = claim is not None or any(name in _default_pins(view, spec) for spec in specs)
+    has_default_claim = claim is not None or any(name in _default_pins(spec) for spec in specs)
     is_constrained = placements[0].constraints != placements[1].constraints
     return has_default_claim and all(map(accepts_default_pins, specs)) and not is_constrained
 

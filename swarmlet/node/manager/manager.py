@@ -68,7 +68,6 @@ from swarmlet.node.manager.membership import (
     DIAL_TIMEOUT_SECONDS,
     MembershipReconciler,
     MembershipServicer,
-    refuse_old_manager,
 )
 from swarmlet.node.manager.own_certificate import sign_own
 from swarmlet.node.manager.own_tasks import OwnLogs, ReadLogs
@@ -280,7 +279,6 @@ class Manager:
                 self.raft,
                 is_demoted=self._peer_roles.is_demoted,
                 check_host=self._check_host,
-                check_version=partial(refuse_old_manager, self.store),
                 answers_at=partial(
                     answers_at, Dialer(self._identity, AGENT_PROTOCOL), seconds=DIAL_TIMEOUT_SECONDS
                 ),

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence, Set
-from contextlib import suppress
 from datetime import datetime
 from typing import Any, cast
 
@@ -11,8 +10,6 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Unavailable, from_code
-from swarmlet.api.features import OLDEST_PEER_LEVEL
-from swarmlet.api.releases import describe_too_old, runs_too_old
 from swarmlet.api.v1 import raft_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER
 from swarmlet.control.serving.grpc import RESPONSE_TRAILER, reporting_errors
@@ -27,8 +24,6 @@ from swarmlet.transport.authorization import Peer, peer_of
 REDIRECTS_MAX = 5
 JOIN_TIMEOUT_SECONDS = 55.0
 """More than the leader allows a new manager to catch up, less than the command waits."""
-VERSION_TIMEOUT_SECONDS = 5.0
-"""How long a new manager's vote waits for its agent to report its version."""
 DIAL_TIMEOUT_SECONDS = 5.0
 LEAVE_TIMEOUT_SECONDS = 5.0
 RETRY_SECONDS = 0.1
@@ -58,18 +53,15 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
         *,
         is_demoted: Callable[[Peer], bool],
         check_host: Callable[[Peer, str], None],
-        check_version: Callable[[str], Awaitable[None]],
         answers_at: Callable[[str, str], Awaitable[bool]],
     ) -> None:
         """`check_host` raises if the caller at that IP address may be a copy of a manager.
 
-        `check_version` raises if the node with that id is too old for a vote.
         `answers_at` says whether the manager with a node id can be reached at an address.
         """
         self._answers_at = answers_at
         self._raft = raft
         self._check_host = check_host
-        self._check_version = check_version
         self._is_demoted = is_demoted
 
     async def Join(  # noqa: N802 - the service's name
@@ -82,8 +74,6 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, "a manager can only add itself")
         async with reporting_errors(context):
             self._check_host(peer, host_of(context.peer()))
-            if self._raft.is_leader and peer.node_id not in self._raft.core.members:
-                await self._check_version(peer.node_id)
             await self._check_role(peer)
             await self._check_new_address(request.member)
             await self._raft.add_member(request.member)
@@ -124,27 +114,6 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
             await self._raft.barrier()
             if self._is_demoted(peer):
                 raise FailedPrecondition(f"node {peer.node_id} is not a swarm manager any more")
-
-
-async def refuse_old_manager(store: Store, node_id: str) -> None:
-    """Raises FailedPrecondition if the node that requests a vote reports a release that is too old.
-
-    Its request for a certificate has named only its feature level, which an older release may share with the
-    oldest peer. Its agent reports the version in its first hello, at about the time of this request.
-    """
-    if store.view.feature_level > OLDEST_PEER_LEVEL:
-        # Such a manager has got no certificate.
-        return
-
-    def node() -> pb.Node:
-        return store.view.nodes.get(node_id) or pb.Node()
-
-    # An agent whose engine is not ready sends no hello, and its manager may be needed all the same.
-    with suppress(TimeoutError):
-        async with asyncio.timeout(VERSION_TIMEOUT_SECONDS):
-            await store.until(lambda: node().description.swarmlet_version)
-    if runs_too_old(node()):
-        raise FailedPrecondition(f"{describe_too_old([node()])} Upgrade Swarmlet there, and join again.")
 
 
 async def join_group(addresses: Sequence[str], member: pb.RaftMember, channels: Channels) -> None:

@@ -23,7 +23,7 @@ READER = "--mount source=data,target=/source,readonly"
 @asynccontextmanager
 async def before_the_upgrade(operator):
     """Nothing is pinned by default within the block. Afterwards a new leader takes over."""
-    with mock.patch.object(volumes, "DEFAULT_PINS_LEVEL", 1000):
+    with mock.patch.object(volumes, "default_pins", return_value=[]):
         yield
         task_ids = {task.id for task in operator.running()}
         operator.world.crash("m0")

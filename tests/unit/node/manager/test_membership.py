@@ -1,6 +1,5 @@
 """How a manager interprets the responses to its request to join the Raft group."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -11,19 +10,16 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError
-from swarmlet.api.features import OLDEST_PEER_LEVEL
+from swarmlet.api.errors import NotLeader, SwarmletError
 from swarmlet.api.v1 import raft_pb2_grpc
 from swarmlet.node.manager import membership
 from swarmlet.node.manager.membership import (
     MembershipServicer,
     RefusedByLeader,
     join_group,
-    refuse_old_manager,
 )
 from swarmlet.raft.node import RaftNode
 from swarmlet.transport.authorization import Peer
-from tests.builders import a_node, make_store
 
 MEMBER = pb.RaftMember(node_id="m2", address="here:2377")
 
@@ -54,7 +50,6 @@ async def a_manager(raft: object, *, is_demoted: bool) -> AsyncIterator[str]:
         cast(RaftNode, raft),
         is_demoted=lambda _: is_demoted,
         check_host=lambda *_: None,
-        check_version=AsyncMock(),
         answers_at=AsyncMock(),
     )
     raft_pb2_grpc.add_RaftMembershipServicer_to_server(servicer, server)
@@ -84,32 +79,3 @@ async def test_the_leader_refuses_the_join_of_a_demoted_manager() -> None:
     async with a_manager(Leads(), is_demoted=True) as address:
         with pytest.raises(RefusedByLeader, match="is not a swarm manager any more"):
             await join_group([address, "127.0.0.1:1"], MEMBER, grpc.aio.insecure_channel)
-
-
-def a_swarm_in_its_upgrade():
-    """Returns a store with the last release's feature level, and a node that has not reported its version."""
-    node = a_node()
-    node.description.swarmlet_version = ""
-    return make_store(pb.Cluster(id="c1", feature_level=OLDEST_PEER_LEVEL), node), node
-
-
-async def test_a_vote_waits_for_the_managers_version_and_is_refused_for_an_old_one() -> None:
-    store, node = a_swarm_in_its_upgrade()
-    check = asyncio.create_task(refuse_old_manager(store, node.id))
-    await asyncio.sleep(0)
-
-    def report(transaction) -> None:
-        with transaction.edit(transaction.get(pb.Node, node.id)) as changed:
-            changed.description.swarmlet_version = "0.10.0"
-
-    await store.update(report)
-
-    with pytest.raises(FailedPrecondition, match=r"runs Swarmlet 0\.10.*join again"):
-        await check
-
-
-async def test_a_manager_that_reports_no_version_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(membership, "VERSION_TIMEOUT_SECONDS", 0.01)
-    store, node = a_swarm_in_its_upgrade()
-
-    await refuse_old_manager(store, node.id)

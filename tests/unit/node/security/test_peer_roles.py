@@ -186,7 +186,6 @@ async def send_request(
         cast(RaftNode, raft),
         is_demoted=roles.is_demoted,
         check_host=check_host,
-        check_version=AsyncMock(),
         answers_at=AsyncMock(),
     )
     is_join = isinstance(request, pb.JoinMemberRequest)
