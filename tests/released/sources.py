@@ -16,6 +16,8 @@ from swarmlet.util import syscalls
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "13a8ae99"
 """The commit of 0.12. A test that needs one particular release names that itself."""
+UPGRADE_PATH = ("ccddd9da", LAST_RELEASE)
+"""The releases from 0.11 on, which an older swarm with several managers has to run in turn."""
 _PROVIDE_SYSCALLS = """
 import signal
 

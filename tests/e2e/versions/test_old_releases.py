@@ -1,4 +1,4 @@
-"""Real daemons of 0.5 are refused beside this version, and the advice leads through the last release."""
+"""Real daemons of 0.5 are refused beside this version, and the advice leads through the later releases."""
 
 import base64
 import os
@@ -22,7 +22,7 @@ from tests.released import sources
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 OLD_RELEASE = "260df056"
-RELEASE_BEFORE_LAST = "ccddd9da"
+RELEASE_BEFORE_LAST = sources.UPGRADE_PATH[-2]
 MANAGERS = ("manager1", "manager2", "manager3")
 WAY_FORWARD = f"First upgrade all nodes to Swarmlet {OLDEST_PEER} (commit {OLDEST_PEER_COMMIT})"
 SLEEP_SECONDS = f"86400.{os.getpid()}"
@@ -103,8 +103,9 @@ def files_of(daemons, name):
     return {path: path.read_bytes() for path in (*state.glob("*.json"), *state.glob("raft/*"))}
 
 
-def test_old_managers_are_refused_and_reach_this_version_through_the_last(daemons, old, tmp_path):
-    sources.extract(OLDEST_PEER_COMMIT, last := tmp_path / "last", "swarmlet")
+def test_old_managers_are_refused_and_reach_this_version_through_the_later_releases(daemons, old, tmp_path):
+    for commit in sources.UPGRADE_PATH:
+        sources.extract(commit, tmp_path / commit, "swarmlet")
     first = old_swarm(daemons, old, (*MANAGERS, "worker1"))
     running = programs()
     assert len(running) == 4
@@ -134,7 +135,7 @@ def test_old_managers_are_refused_and_reach_this_version_through_the_last(daemon
     )
     assert files_of(daemons, "manager3") == stored
 
-    for build in (last, None):
+    for build in (*(tmp_path / commit for commit in sources.UPGRADE_PATH), None):
         upgrade(daemons, ("manager3", "worker1", "manager2", "manager1"), build)
 
     first.until(lambda: f"Feature Level: {FEATURE_LEVEL}" in first.swarmlet("system", "info"), "the level")

@@ -10,7 +10,6 @@ import pytest
 import requests
 
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.api.releases import OLDEST_PEER
 from tests.released import DIRECTORY, RELEASES, sources
 from tests.released.sources import LAST_RELEASE
 
@@ -71,19 +70,21 @@ def test_the_backup_of_three_managers_is_restored_on_one(daemons):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_the_directories_of_three_managers_open_after_the_last_release(daemons, tmp_path, monkeypatch):
+def test_the_directories_of_three_managers_open_after_the_later_releases(daemons, tmp_path, monkeypatch):
     # Python looks into the current folder first.
     monkeypatch.chdir(daemons.directory)
-    sources.extract(LAST_RELEASE, last := tmp_path / "last", "swarmlet")
     flags = {}
     for name in daemons.nodes:
         unpack(THREE / f"{name}.tar.gz", daemons, name)
         address = json.loads((daemons.nodes[name].state_dir / "node.json").read_text())["advertise_addr"]
         flags[name] = ["--listen-addr", address, "--advertise-addr", address]
     assert daemons.start("manager1", flags=flags["manager1"]).wait(60) == 1
-    node, *_ = [daemons.ready(name, flags=flags[name], build=last) for name in flags]
-    node.until(lambda: node.swarmlet("node", "ls").count(f"{OLDEST_PEER}.0") == 3, "three upgraded managers")
-    daemons.lose_power()
+    for commit in sources.UPGRADE_PATH:
+        sources.extract(commit, tmp_path / commit, "swarmlet")
+        node, *_ = [daemons.ready(name, flags=flags[name], build=tmp_path / commit) for name in flags]
+        version = node.swarmlet("system", "info", "--format", "{{.ServerVersion}}").strip()
+        node.until(lambda n=node, v=version: n.swarmlet("node", "ls").count(v) == 3, "upgraded managers")
+        daemons.lose_power()
 
     node, *_ = [daemons.ready(name, flags=flags[name]) for name in flags]
 

@@ -53,7 +53,7 @@ async def test_a_node_before_the_last_release_cannot_join(role) -> None:
     fixture = await an_office()
     request = fixture.request(getattr(fixture.cluster.join_tokens, role), feature_level=OLDEST_PEER_LEVEL - 1)
 
-    with pytest.raises(FailedPrecondition, match=r"older than 0\.11"):
+    with pytest.raises(FailedPrecondition, match=r"older than 0\.12"):
         await fixture.authority.issue(request, "10.0.0.2")
 
     assert [node.id for node in fixture.store.view.nodes] == ["one"]
