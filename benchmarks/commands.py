@@ -92,7 +92,7 @@ class Cost(NamedTuple):
         return f"{self.command_ms:.0f} + {self.daemon_ms:.0f}"
 
 
-Costs = dict[tuple[str, str, int], Cost]
+type Costs = dict[tuple[str, str, int], Cost]
 """By the name of what was done, the system and the size."""
 
 

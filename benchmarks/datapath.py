@@ -42,7 +42,7 @@ OUR_RESOLVER, DOCKERS_RESOLVER = "127.0.0.12", "127.0.0.11"
 START_TIMEOUT_SECONDS = 30.0
 _SLEEP = ["sleep", "86400"]
 
-Figures = dict[str, dict[str, list[float]]]
+type Figures = dict[str, dict[str, list[float]]]
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from swarmlet.network.netlink.namespaces import enter
 
@@ -41,8 +41,6 @@ PING, BULK = b"p", b"b"
 QUESTION = "server"
 OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
 
-T = TypeVar("T")
-
 
 class Way(NamedTuple):
     namespace: str
@@ -50,7 +48,7 @@ class Way(NamedTuple):
     port: int
 
 
-Figures = dict[str, dict[str, float]]
+type Figures = dict[str, dict[str, float]]
 
 
 def serve(port: int) -> None:
@@ -118,7 +116,7 @@ def _in_turns(
     return found
 
 
-def in_namespace(namespace: str, work: Callable[[], T]) -> T:
+def in_namespace[T](namespace: str, work: Callable[[], T]) -> T:
     """Runs `work` in the network namespace, "" for this one. A socket stays where it was made."""
     if not namespace:
         return work()

@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from itertools import islice, permutations
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 import docker
@@ -27,8 +27,6 @@ from swarmlet.runtime.docker.config import OWNER_LABEL
 from tests.clusters.control import create, service_spec
 from tests.clusters.prerequisites import PeerMissing
 from tests.clusters.temporary_lab import fresh_lab
-
-T = TypeVar("T")
 
 COMMAND = ("sleep", "3600")
 POLL_SECONDS = 0.5
@@ -59,7 +57,7 @@ async def until_in_thread(true: Callable[[], bool]) -> None:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def time_starts(client: Any, replicas: int, make: Callable[[], Awaitable[T]]) -> tuple[T, float]:
+async def time_starts[T](client: Any, replicas: int, make: Callable[[], Awaitable[T]]) -> tuple[T, float]:
     """The result of `make`, and the seconds from its call until the engine has started so many containers.
 
     By the engine's events, so that both sides are measured alike.

@@ -44,7 +44,7 @@ SETTLE_SECONDS, IDLE_SECONDS = 45.0, 30.0
 TIMEOUT_SECONDS = 400.0
 _SERVER = "mkdir /site; echo ok >/site/index.html; httpd -f -p 80 -h /site"
 
-Spec = dict[str, Any]
+type Spec = dict[str, Any]
 
 
 class Container(NamedTuple):

@@ -17,7 +17,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.ids import ID_LENGTH
 from swarmlet.store.store import Store
 from swarmlet.store.tables import StoredObject, wrap
-from swarmlet.store.time_slicer import R, TimeSlicer
+from swarmlet.store.time_slicer import TimeSlicer
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 GIB = 1 << 30
@@ -222,7 +222,7 @@ class HeldProposer(LocalProposer):
 class AtOnce(TimeSlicer):
     """A time slicer that computes immediately, without yielding to the event loop."""
 
-    async def run(self, compute: Callable[[], R]) -> R:
+    async def run[R](self, compute: Callable[[], R]) -> R:
         return compute()
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-Answer = Callable[["Request"], None]
+type Answer = Callable[["Request"], None]
 _VERSION = re.compile(r"/v(\d+)\.(\d+)(/.*)")
 
 

@@ -42,7 +42,7 @@ class Response(NamedTuple):
     body: bytes
 
 
-Intercept = Callable[[str, Callable[[], Response]], Response]
+type Intercept = Callable[[str, Callable[[], Response]], Response]
 """Gets a request's path, and a function that passes the request on to pebble. Runs in a thread."""
 
 

@@ -13,7 +13,7 @@ from benchmarks.connections.site import Site
 from benchmarks.weather.clusters import Node
 from tests.network import faults
 
-Act = Callable[[Site, Node], AbstractAsyncContextManager[None]]
+type Act = Callable[[Site, Node], AbstractAsyncContextManager[None]]
 """The fault begins before its block. What is left of it after the block is undone."""
 
 

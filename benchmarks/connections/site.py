@@ -37,7 +37,7 @@ server {{ listen {port}; location / {{
 proxy_pass http://{name}; proxy_http_version 1.1; proxy_set_header Connection ""; }} }}"""
 _HEALTH = "busybox wget -qO- 127.0.0.1:8000 && /usr/lib/postgresql/*/bin/pg_isready -h 127.0.0.1"
 
-Finish = Callable[[], Awaitable[list[Result]]]
+type Finish = Callable[[], Awaitable[list[Result]]]
 """Waits for the end of the clients' plan."""
 
 

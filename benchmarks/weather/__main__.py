@@ -14,7 +14,6 @@ from dataclasses import asdict
 from fnmatch import fnmatch
 from itertools import groupby
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks.harness import Report, require_program, run
 from benchmarks.weather import table, traffic, workload
@@ -25,8 +24,6 @@ from swarmlet.lab.cluster import program
 from tests import debians
 from tests.clusters.prerequisites import require
 from tests.network import postgres
-
-T = TypeVar("T")
 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
@@ -77,7 +74,7 @@ async def _measure_row(row: Row, clusters: Sequence[Cluster]) -> table.Result:
         return table.Result(row, *await _together(map(outcome_on, clusters)))
 
 
-async def _together(coroutines: Iterable[Coroutine[object, object, T]]) -> list[T]:
+async def _together[T](coroutines: Iterable[Coroutine[object, object, T]]) -> list[T]:
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(coroutine) for coroutine in coroutines]
     return [task.result() for task in tasks]

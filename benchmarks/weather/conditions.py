@@ -33,7 +33,7 @@ RECOVERY_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 0.05
 _WRITE_ATTEMPT_SECONDS = 2.0
 
-Requirement = Callable[[Outcome], Iterator[str]]
+type Requirement = Callable[[Outcome], Iterator[str]]
 """Yields what does not hold."""
 
 

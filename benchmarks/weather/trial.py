@@ -15,7 +15,7 @@ from tests.clusters.docker_swarm import CALL_TIMEOUT_SECONDS
 from tests.network import postgres
 
 WRITE_PAUSE_SECONDS = 0.5
-Role = Literal["worker", "follower", "leader"]
+type Role = Literal["worker", "follower", "leader"]
 
 
 @dataclass

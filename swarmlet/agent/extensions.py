@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
 from swarmlet.runtime.base import Execution, TaskController
 
-PipeOutput = Callable[[TaskController | None, pb.ExecSpec, Execution], Awaitable[None]]
+type PipeOutput = Callable[[TaskController | None, pb.ExecSpec, Execution], Awaitable[None]]
 """Runs a command in a task (None if it is gone), and pipes its output into another execution."""
 
 

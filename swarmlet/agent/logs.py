@@ -33,7 +33,7 @@ class _EndOfHistory:
     """With follow, the queue marker after all lines that existed when the subscription began."""
 
 
-_Lines = asyncio.Queue[pb.LogLine | str | _EndOfHistory | None]
+type _Lines = asyncio.Queue[pb.LogLine | str | _EndOfHistory | None]
 """A queue of log lines. A string says why logs cannot be read, and None ends the stream."""
 
 log = structlog.get_logger(__name__)

@@ -36,9 +36,9 @@ from swarmlet.transport.grpc_streams import CallStatus, in_background, raise_if_
 from swarmlet.transport.tls import connected
 from swarmlet.util.task_set import TaskSet
 
-_Connection = GrpcSession | StreamSession
+type _Connection = GrpcSession | StreamSession
 
-Dial = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[asyncio.BaseTransport]]
+type Dial = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[asyncio.BaseTransport]]
 """Opens a TLS connection to a manager. `transport.dialer.Dialer` implements it."""
 
 REPORT_SECONDS = 10.0

@@ -32,7 +32,7 @@ KILLS_HOLD_SECONDS: Final = 600
 """The time between two reports of a task's kills, unless their number has doubled."""
 LARGEST_TASKS: Final = 3
 
-MeasureMemory = Callable[[], Awaitable[MemorySample]]
+type MeasureMemory = Callable[[], Awaitable[MemorySample]]
 
 log = structlog.get_logger(__name__)
 

@@ -23,7 +23,7 @@ TASKS_MAX = 1_000
 
 log = structlog.get_logger(__name__)
 
-_Seen = tuple[float, Usage]
+type _Seen = tuple[float, Usage]
 """The loop's time of a measurement, and its result."""
 
 

@@ -25,7 +25,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
 from google.protobuf.message import Message
@@ -34,8 +34,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.enum_names import words_of
 from swarmlet.api.errors import InvalidArgument
-
-M = TypeVar("M", bound=Message)
 
 ZERO_TIME: Final = "0001-01-01T00:00:00Z"
 """How Go writes a time that was never set."""
@@ -85,7 +83,7 @@ def to_docker(message: Message) -> dict[str, Any]:
     return written
 
 
-def from_docker(message_type: type[M], data: object) -> M:
+def from_docker[M: Message](message_type: type[M], data: object) -> M:
     """Converts Docker's parsed JSON to a message of this type.
 
     Raises InvalidArgument with the path of what does not fit:

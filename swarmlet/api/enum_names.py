@@ -6,7 +6,7 @@ command needs it.
 
 import re
 from functools import cache
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor import EnumDescriptor
 
@@ -14,8 +14,6 @@ from swarmlet.api import pb
 
 if TYPE_CHECKING:
     from google.protobuf.internal.enum_type_wrapper import _EnumTypeWrapper
-
-V = TypeVar("V", bound=int)
 
 
 @cache
@@ -32,11 +30,11 @@ def words_of(enum: EnumDescriptor) -> dict[int, str]:
     return words
 
 
-def word_of(enum: _EnumTypeWrapper[V], value: V) -> str:
+def word_of[V: int](enum: _EnumTypeWrapper[V], value: V) -> str:
     """Returns the word for an enum value, or the number if it comes from a newer version."""
     return words_of(enum.DESCRIPTOR).get(value, str(value))
 
 
-def by_word(enum: _EnumTypeWrapper[V]) -> dict[str, V]:
+def by_word[V: int](enum: _EnumTypeWrapper[V]) -> dict[str, V]:
     """Maps Docker's name for each value of the enum to that value."""
     return {word_of(enum, value): value for value in enum.values()}

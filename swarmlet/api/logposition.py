@@ -15,7 +15,7 @@ DISORDER_NS = 2_000_000_000
 SOURCES_MAX = 50_000
 """A crash loop adds tasks without end. The streams that were silent longest are forgotten, and may repeat."""
 
-_Source = tuple[str, pb.LogStream.ValueType]
+type _Source = tuple[str, pb.LogStream.ValueType]
 
 
 class LogPosition:

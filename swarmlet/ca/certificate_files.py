@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.serialization import pkcs7, pkcs12
 
 from swarmlet.util.textfile import decode
 
-Passphrase = Callable[[], bytes]
+type Passphrase = Callable[[], bytes]
 """Called only for a file that needs one."""
-_Part = x509.Certificate | PrivateKeyTypes
+type _Part = x509.Certificate | PrivateKeyTypes
 
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)(-----END \1-----|(?=-----BEGIN )|\Z)", re.DOTALL)
 _OPENSSL_HEADERS = re.compile(r"\s*Proc-Type: *4,ENCRYPTED\s+DEK-Info: *([\w-]+,[0-9A-Fa-f]+)")

@@ -5,7 +5,6 @@ changed, and never show the key.
 """
 
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -26,7 +25,6 @@ LIFE_LEFT_MIN = timedelta(days=365)
 """SwarmKit's limit: a root that expires sooner would soon have to be rotated."""
 RSA_BITS_MIN = 2048
 
-Extension = TypeVar("Extension", bound=x509.ExtensionType)
 
 _FILE_BYTES_MAX = 64 * 1024
 _CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
@@ -155,7 +153,9 @@ def _parse_key(pem: bytes) -> SigningKey:
     return supported_key(key, "the CA key")
 
 
-def _extension(extensions: x509.Extensions, kind: type[Extension]) -> Extension | None:
+def _extension[Extension: x509.ExtensionType](
+    extensions: x509.Extensions, kind: type[Extension]
+) -> Extension | None:
     try:
         return extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:

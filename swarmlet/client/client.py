@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import KIND_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from swarmlet.client.remote.ssh import Destination
     from swarmlet.control.interface import Repeatable
 
-    Request = Message | Iterator[Message]
+type Request = Message | Iterator[Message]
 
 ATTEMPT_TIMEOUT_SECONDS = 12.0
 """One attempt's share of the timeout, a little more than a daemon takes to say that it has no leader."""
@@ -96,9 +96,6 @@ _GRPC_DEADLINE = "Deadline Exceeded"
 """gRPC's own text for an expired deadline on this side."""
 
 _RETRYABLE_CODES = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-
-Response = TypeVar("Response")
-Object = TypeVar("Object", bound="Message")
 
 
 class Address(NamedTuple):
@@ -227,7 +224,7 @@ class Client:
         """The ssh connector to the managers; None for a local socket."""
         return None if isinstance(self._address, Address) else self._address
 
-    def get(self, kind: type[Object], reference: str | None = None) -> Object:
+    def get[Object: Message](self, kind: type[Object], reference: str | None = None) -> Object:
         """The object with that name or id, or the only one: `get(pb.Cluster)`. Raises DaemonError."""
         name = kind.DESCRIPTOR.name
         fields: dict[str, Any] = {} if reference is None else {"reference": reference}
@@ -245,7 +242,7 @@ class Client:
         """
         return self.read(self.control.GetNode, control_pb2.GetNodeRequest(reference=reference)).node
 
-    def find(self, kind: type[Object], *filters: Filter, **fields: bool) -> Sequence[Object]:
+    def find[Object: Message](self, kind: type[Object], *filters: Filter, **fields: bool) -> Sequence[Object]:
         """The objects of a kind that pass all filters. Raises DaemonError."""
         name = kind.DESCRIPTOR.name
         response = self._send_request(self.read, _LIST_RPCS[name], filters=filters, **fields)
@@ -257,7 +254,7 @@ class Client:
         name = spec.DESCRIPTOR.name.removesuffix("Spec")
         return self._send_request(self.write, _CREATE_RPCS[name], spec=spec, **fields)
 
-    def update(
+    def update[Object: Message](
         self,
         kind: type[Object],
         reference: str | None,
@@ -295,11 +292,11 @@ class Client:
         """Builds the request of the named control method, and passes it to `send`: `read` or `write`."""
         return send(getattr(self.control, method), getattr(control_pb2, f"{method}Request")(**fields))
 
-    def read(self, method: Callable[..., Response], request: Message) -> Response:
+    def read[Response](self, method: Callable[..., Response], request: Message) -> Response:
         """Makes a read-only call, with retries, and returns the response. Raises DaemonError."""
         return self._call_with_retries(self._with_stale_flag(method), request)
 
-    def write(self, method: Callable[..., Response], request: Repeatable) -> Response:
+    def write[Response](self, method: Callable[..., Response], request: Repeatable) -> Response:
         """Makes a change exactly once, however often the call is repeated. Raises CliError."""
         self._refuse_stale_change()
         self.refuse_old_managers()
@@ -308,7 +305,9 @@ class Client:
             request.work_id = self.work_id
         return self._call_with_retries(method, request, is_write=True)
 
-    def once(self, method: Callable[..., Response], request: Request, least_seconds: float = 0) -> Response:
+    def once[Response](
+        self, method: Callable[..., Response], request: Request, least_seconds: float = 0
+    ) -> Response:
         """Makes a call that must not be retried, with a timeout of at least `least_seconds`.
 
         Raises CliError.
@@ -361,11 +360,11 @@ class Client:
         if self._is_stale:
             raise CliError("--stale is only for commands that read; this one makes a change")
 
-    def _with_stale_flag(self, method: Callable[..., Response]) -> Callable[..., Response]:
+    def _with_stale_flag[Response](self, method: Callable[..., Response]) -> Callable[..., Response]:
         """The method, with the metadata that `--stale` asks for."""
         return partial(method, metadata=((STALE_METADATA, "1"),)) if self._is_stale else method
 
-    def _call_with_retries(
+    def _call_with_retries[Response](
         self, method: Callable[..., Response], request: Message | Repeatable, *, is_write: bool = False
     ) -> Response:
         timed_out_write: CallFailed | None = None

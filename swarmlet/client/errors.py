@@ -1,15 +1,13 @@
 """The error that commands fail with."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from swarmlet.transport.ttrpc.blocking import StatusCode
 
 INTERRUPTED = 130
 """The exit status after Ctrl-C."""
-
-Item = TypeVar("Item")
 
 
 class CliError(Exception):
@@ -46,7 +44,7 @@ def fail_with(errors: Sequence[str]) -> None:
         raise CliError("\n".join(errors))
 
 
-def failures_of(act: Callable[[Item], object], items: Iterable[Item]) -> list[str]:
+def failures_of[Item](act: Callable[[Item], object], items: Iterable[Item]) -> list[str]:
     """Calls `act` for every item, even after a failure; returns what went wrong."""
     errors = []
     for item in items:

@@ -1,7 +1,7 @@
 """Lets commands call `swarmlet.stack`, whose functions are coroutines, over the daemon's socket."""
 
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from swarmlet.api import pb
 from swarmlet.api.errors import from_code
@@ -13,10 +13,8 @@ if TYPE_CHECKING:
 
 _READS = ("get_", "list_", "preview_")
 
-T = TypeVar("T")
 
-
-def result_of(coroutine: Coroutine[Any, Any, T]) -> T:
+def result_of[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine without an event loop: all that it awaits here blocks, so it is never suspended."""
     try:
         coroutine.send(None)

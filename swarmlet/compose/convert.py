@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -24,9 +24,6 @@ from swarmlet.compose.schema import EXTENSION, NETWORK
 from swarmlet.compose.service import DEFAULT_NETWORK, ServiceConverter, ends_by_itself
 from swarmlet.compose.yaml_loader import ComposeError, KeyPath, dotted
 from swarmlet.registry.reference import is_image_reference
-
-M = TypeVar("M", bound=Message)
-F = TypeVar("F", pb.SecretSpec, pb.ConfigSpec)
 
 HEALTHY, COMPLETED = "service_healthy", "service_completed_successfully"
 NOT_AWAITED = f"depends_on is not used without a condition: a stack waits for {HEALTHY} and {COMPLETED}"
@@ -178,7 +175,9 @@ def drop_inherited_check(spec: pb.ServiceSpec) -> None:
         container.healthcheck.test.append("NONE")
 
 
-def _to_message(project: Project, path: KeyPath, kind: type[M], docker_json: Mapping[str, Any]) -> M:
+def _to_message[M: Message](
+    project: Project, path: KeyPath, kind: type[M], docker_json: Mapping[str, Any]
+) -> M:
     """Parses Docker's JSON into a message. If it is invalid, records an error and returns an empty one."""
     try:
         return from_docker(kind, docker_json)
@@ -261,7 +260,9 @@ def _network_spec(project: Project, name: str, network: Mapping[str, Any]) -> pb
     return _to_message(project, ("networks", name), pb.NetworkSpec, api_values)
 
 
-def _file_objects(project: Project, object_kind: str, kind: type[F]) -> list[F]:
+def _file_objects[F: (pb.SecretSpec, pb.ConfigSpec)](
+    project: Project, object_kind: str, kind: type[F]
+) -> list[F]:
     """The secrets or configs that the stack owns, with their data."""
     specs = []
     for name, declared in sorted(project.section(object_kind).items()):

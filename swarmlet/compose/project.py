@@ -24,7 +24,7 @@ from swarmlet.compose.unused import unused_in_stack, unused_keys
 from swarmlet.compose.yaml_loader import ComposeError, Document, KeyPath, parse, without
 from swarmlet.util.textfile import decode
 
-ReadFile = Callable[[Path], bytes]
+type ReadFile = Callable[[Path], bytes]
 ANOTHER_DOCUMENT = "another document begins here, which is not read"
 INCLUDED_MAX = 100
 """The most files that a project may include, counting repeats."""

@@ -39,7 +39,7 @@ _OPTIONS = Record(
 _LONG_FORM = Record({**_TARGET.fields, **_OPTIONS.fields}, required=("host",))
 _ACCESS_CONTROL_KEYS = ("basic_auth", "forward_auth", "allow")
 
-Written = str | dict[str, Any]
+type Written = str | dict[str, Any]
 
 
 class Route(FieldType):

@@ -9,7 +9,7 @@ from typing import Any
 from swarmlet.compose import EXTENSION, host_settings
 from swarmlet.compose.yaml_loader import KeyPath
 
-Findings = Iterator[tuple[KeyPath, str]]
+type Findings = Iterator[tuple[KeyPath, str]]
 
 _ORIGINS = ("content", "environment", "file")
 """The sources of a secret's or config's data; the first that is given wins."""

@@ -15,7 +15,7 @@ import yaml
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.compose.limits import DEPTH_MAX, Budget, TooLarge, located
 
-KeyPath = tuple[str | int, ...]
+type KeyPath = tuple[str | int, ...]
 """The keys and indices that lead to a value."""
 
 _SMALL_LENGTH_MAX = 100_000

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
@@ -15,8 +15,6 @@ RESPONSE_TIMEOUT_SECONDS = 600.0
 """The timeout for a node that has much to count or to remove."""
 RETRY_SECONDS = 1.0
 """The pause after an error: a node that refuses does so at once, and perhaps for long."""
-
-N = TypeVar("N", pb.NodeDiskUsage, pb.NodePruned)
 
 
 class TransientError(FailedPrecondition):
@@ -117,7 +115,7 @@ async def request_all(
         await cancel(requesting)
 
 
-async def request_each(
+async def request_each[N: (pb.NodeDiskUsage, pb.NodePruned)](
     view: Tables, agents: AgentCaller, request: pb.AgentCall, response_of: Callable[[pb.AgentAnswer], N]
 ) -> AsyncGenerator[N]:
     """Sends the request to all nodes, and yields each one's response with its id, or with its error."""

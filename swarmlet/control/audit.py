@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.agents import AgentCaller
-from swarmlet.control.interface import A, ControlInterface, Handling, Operation, Q, R, Stream, Unary
+from swarmlet.control.interface import ControlInterface, Handling, Operation, Stream, Unary
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.revisions import new_revisions
 from swarmlet.control.resources.work import fence
@@ -84,19 +84,19 @@ class AuthoredControl(ControlInterface):
         self._control = control
         self._author = author
 
-    def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+    def _handler[Q, A](self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """Returns the method for an operation, wrapped for auditing if the operation changes something."""
         if not operation.is_change:
             return operation.of(self._control)
         handler: Callable[..., Any] = self._stream if operation.is_stream else self._write
         return functools.partial(handler, operation)
 
-    async def _write(self, operation: Unary[Any, R], request: Message) -> R:
+    async def _write[R](self, operation: Unary[Any, R], request: Message) -> R:
         """Runs a unary operation as an audited call of the author."""
         with _Call(operation, self._author, request).running():
             return await operation.of(self._control)(request)
 
-    async def _stream(self, operation: Stream[Any, R], request: Any) -> AsyncGenerator[R]:
+    async def _stream[R](self, operation: Stream[Any, R], request: Any) -> AsyncGenerator[R]:
         """Runs a streaming operation as an audited call of the author, and yields its responses."""
         call = _Call(operation, self._author)
         if operation.handling is Handling.DUPLEX:

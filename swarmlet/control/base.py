@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
@@ -25,14 +25,13 @@ from swarmlet.rules.commands.losses import describe_loss
 from swarmlet.rules.services.updates import stored_templates
 from swarmlet.store.certificates import hide_keys
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.tables import StoredObject, T, Tables, unwrap
+from swarmlet.store.tables import StoredObject, Tables, unwrap
 
 if TYPE_CHECKING:
     from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
-V = TypeVar("V")
 
-LossTrial = Callable[[Tables, pb.PreviewLossesRequest, datetime], Awaitable[Sequence[pb.Loss]]]
+type LossTrial = Callable[[Tables, pb.PreviewLossesRequest, datetime], Awaitable[Sequence[pb.Loss]]]
 """Previews a change with the scheduler, and returns the data that it would lose."""
 
 OBJECTS_AT_A_TIME = 500
@@ -113,17 +112,19 @@ class ControlBase(ControlInterface):
                     request.nodes.append(node)
         return [describe_loss(loss) for loss in await self.find_losses(view, request, self.now())]
 
-    def _shown(self, value: T) -> T:
+    def _shown[T: StoredObject](self, value: T) -> T:
         """Returns a copy for clients, without secrets: see `_prepare`."""
         copy = deepcopy(value)
         self._prepare(copy)
         return copy
 
-    async def _add_all(self, copies: RepeatedCompositeFieldContainer[T], values: Sequence[T]) -> None:
+    async def _add_all[T: StoredObject](
+        self, copies: RepeatedCompositeFieldContainer[T], values: Sequence[T]
+    ) -> None:
         """Appends copies of `values`, without secrets, to `copies`. Yields to the event loop in between."""
         async for value in cooperatively(values):
             copy = copies.add()
-            copy.CopyFrom(value)
+            copy.CopyFrom(value)  # type: ignore[arg-type]  # mypy takes them for any two kinds
             self._prepare(copy)
 
     def _prepare(self, value: StoredObject) -> None:
@@ -188,7 +189,7 @@ class ControlBase(ControlInterface):
         return pb.REACHABILITY_UNREACHABLE if lost else pb.REACHABILITY_REACHABLE
 
 
-async def cooperatively(values: Sequence[V]) -> AsyncIterator[V]:
+async def cooperatively[V](values: Sequence[V]) -> AsyncIterator[V]:
     """Yields the values, pausing now and then for the event loop.
 
     Stored objects never change, so a list taken from the view stays consistent.

@@ -15,7 +15,7 @@ from swarmlet.api.errors import NotFound, NotLeader, UnknownOutcome
 from swarmlet.control.agents import AgentCaller, request_each
 from swarmlet.control.audit import AuditedAgents, AuthoredControl, annotate
 from swarmlet.control.diagnostics.diagnosis import ReportSource, diagnose
-from swarmlet.control.interface import ControlInterface, R
+from swarmlet.control.interface import ControlInterface
 from swarmlet.control.leader_only import not_leader, while_leading
 from swarmlet.control.operations import volume_calls, volume_moves
 from swarmlet.control.operations.pushed_images import ImageTransfers, list_images
@@ -161,7 +161,7 @@ class Control(
         call.prune.spared_images.extend(local_images(self.store.view))
         return self._collected(request_each(self.store.view, self.agents, call, lambda a: a.pruned))
 
-    async def _collected(self, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
+    async def _collected[R](self, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
         """Yields the responses while this manager leads, after a read barrier as for any other read.
 
         Raises NotLeader or Unavailable, also before anything has started.
@@ -171,7 +171,7 @@ class Control(
             async for response in collected:
                 yield response
 
-    async def _once(self, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
+    async def _once[R](self, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
         """Yields the output of a command that must not run twice, while this manager leads.
 
         Raises NotLeader only before the command has started: the caller then starts it elsewhere. Afterwards,

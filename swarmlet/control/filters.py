@@ -6,15 +6,12 @@ filters and not SwarmKit, match regular expressions.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.util.patterns import search_names
 
-E = TypeVar("E")
-
-Wanted = Mapping[str, Sequence[str]]
+type Wanted = Mapping[str, Sequence[str]]
 
 # Docker's two states; here, every node of the cluster has been accepted.
 MEMBERSHIPS: dict[str, bool] = {"accepted": True, "pending": False}
@@ -50,7 +47,7 @@ def has_labels(labels: Mapping[str, str], conditions: Sequence[str]) -> bool:
     return True
 
 
-def read_words(desired: Wanted, key: str, values_by_word: Mapping[str, E]) -> list[E]:
+def read_words[E](desired: Wanted, key: str, values_by_word: Mapping[str, E]) -> list[E]:
     """Looks up each word of the filter `key`. Raises InvalidArgument for an unknown word."""
     values = []
     for word in desired.get(key, ()):

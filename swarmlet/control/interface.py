@@ -12,7 +12,7 @@ permissions and the audit log follow from the line.
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final, Generic, Protocol, TypeVar, overload
+from typing import Any, Final, Protocol, overload
 
 from swarmlet.api import pb
 
@@ -58,14 +58,7 @@ class Committed(Protocol):
     """The raft index of the change: a manager that has applied it shows the change."""
 
 
-Q = TypeVar("Q")
-A = TypeVar("A")
-R = TypeVar("R")
-C = TypeVar("C", bound=Repeatable)
-D = TypeVar("D", bound=Committed)
-
-
-class Operation(Generic[Q, A]):
+class Operation[Q, A]:
     """One rpc. On a ControlInterface it is a method that takes Q and returns A, an awaitable or a stream."""
 
     name: str
@@ -109,33 +102,33 @@ class Operation(Generic[Q, A]):
         return method
 
 
-Unary = Operation[Q, Coroutine[Any, Any, R]]
+type Unary[Q, R] = Operation[Q, Coroutine[Any, Any, R]]
 """An operation with one response, R."""
-Stream = Operation[Q, AsyncGenerator[R]]
+type Stream[Q, R] = Operation[Q, AsyncGenerator[R]]
 """An operation with any number of responses."""
 
 
-def _read(request: type[Q], response: type[R]) -> Unary[Q, R]:
+def _read[Q, R](request: type[Q], response: type[R]) -> Unary[Q, R]:
     """Defines an operation that reads this manager's state."""
     return Operation(Handling.READ, request, response)
 
 
-def _write(request: type[C], response: type[D]) -> Unary[C, D]:
+def _write[C: Repeatable, D: Committed](request: type[C], response: type[D]) -> Unary[C, D]:
     """Defines an operation that the leader commits."""
     return Operation(Handling.WRITE, request, response)
 
 
-def _follow(request: type[Q], response: type[R]) -> Stream[Q, R]:
+def _follow[Q, R](request: type[Q], response: type[R]) -> Stream[Q, R]:
     """Defines an operation that streams changes of this manager's state."""
     return Operation(Handling.FOLLOW, request, response)
 
 
-def _collect(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
+def _collect[Q, R](request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
     """Defines an operation that collects data from nodes. `what` names it in the error for a lost leader."""
     return Operation(Handling.COLLECT, request, response, collected=what)
 
 
-def _command(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
+def _command[Q, R](request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
     """Defines an audited, streaming operation in which nodes change something or export data.
 
     `what` names the responses in the error for a lost leader.
@@ -143,7 +136,7 @@ def _command(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
     return Operation(Handling.COLLECT, request, response, collected=what, is_change=True)
 
 
-def _duplex(request: type[Q], response: type[R]) -> Stream[AsyncIterator[Q], R]:
+def _duplex[Q, R](request: type[Q], response: type[R]) -> Stream[AsyncIterator[Q], R]:
     """Defines an operation that streams both requests and responses."""
     return Operation(Handling.DUPLEX, request, response)
 
@@ -254,7 +247,7 @@ class ControlInterface:
     read_index = _read(pb.ReadIndexRequest, pb.ReadIndexResponse)
     """The raft index that a read must have seen; only the leader knows it."""
 
-    def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+    def _handler[Q, A](self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """Returns the handler for an operation for which this class defines no method."""
         raise NotImplementedError(operation.rpc)
 

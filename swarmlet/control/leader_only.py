@@ -11,7 +11,6 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader
 from swarmlet.control.agents import AgentCaller
-from swarmlet.control.interface import R
 from swarmlet.raft.consensus import Consensus
 from swarmlet.util.task_set import cancel
 
@@ -21,7 +20,7 @@ def not_leader(consensus: Consensus) -> NotLeader:
     return NotLeader(consensus.leader.address if consensus.leader is not None else "")
 
 
-async def while_leading(consensus: Consensus, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
+async def while_leading[R](consensus: Consensus, responses: AsyncGenerator[R]) -> AsyncGenerator[R]:
     """Yields the responses; raises NotLeader once this manager stops leading, even if it leads again."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback(responses.aclose)

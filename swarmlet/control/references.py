@@ -13,12 +13,12 @@ from swarmlet.api.taskstate import place_of
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.control.former_nodes import present_node, removal_commands
 from swarmlet.control.interface import SELF
-from swarmlet.store.tables import StoredObject, T, Table, Tables
+from swarmlet.store.tables import StoredObject, Table, Tables
 
 LISTED_MAX = 10
 
 
-def find_named(table: Table[T], reference: str) -> T:
+def find_named[T: StoredObject](table: Table[T], reference: str) -> T:
     """Finds a service, network, secret or config.
 
     Raises NotFound, or InvalidArgument for a reference that is empty or ambiguous.
@@ -105,7 +105,7 @@ def _removal_advice(named: Sequence[StoredObject]) -> str:
     return f". To remove what is Down for good: {', '.join(commands)}" if commands else ""
 
 
-def _find(table: Table[T], reference: str, named: list[T]) -> T:
+def _find[T: StoredObject](table: Table[T], reference: str, named: list[T]) -> T:
     """Returns the object with that id, else the one in `named`, else the one whose id has that prefix."""
     if not reference:
         raise InvalidArgument(f"the reference to a {table.kind} is empty: give a name or an id")

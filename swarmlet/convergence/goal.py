@@ -25,7 +25,7 @@ READY_SECONDS = 30.0
 """How long a task that belongs to no update may take to be ready. After that, the command only warns."""
 ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
-Nodes = Callable[[], Mapping[str, pb.Node]]
+type Nodes = Callable[[], Mapping[str, pb.Node]]
 
 
 @dataclass(frozen=True)

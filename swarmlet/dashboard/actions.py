@@ -47,7 +47,7 @@ _LOGGED_LENGTH_MAX: Final = 500
 
 log = structlog.get_logger(__name__)
 
-Warnings = list[str]
+type Warnings = list[str]
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ class _Unconfirmed(Exception):
     """The action needs the user's confirmation, and nothing was changed. The arguments are the losses."""
 
 
-Action = Callable[[ActionRequest], Awaitable[Warnings]]
+type Action = Callable[[ActionRequest], Awaitable[Warnings]]
 
 
 async def act(request: web.Request) -> web.Response:

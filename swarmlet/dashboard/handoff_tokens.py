@@ -22,7 +22,7 @@ PASS_SECONDS: Final = 600
 PASS_LENGTH_MAX: Final = 1024
 _MAC_BYTES: Final = 32
 
-GetKey = Callable[[], bytes]
+type GetKey = Callable[[], bytes]
 """Returns the present key; empty if there is none."""
 
 

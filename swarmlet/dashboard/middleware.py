@@ -9,7 +9,7 @@ from aiohttp.typedefs import Middleware
 
 from swarmlet.transport.addresses import is_ip_address
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; "

@@ -54,7 +54,7 @@ class Certificate:
         return split_certificates(self.chain_pem)[0].fingerprint(SHA256()).hex(":").upper()
 
 
-GetCertificate = Callable[[], Awaitable[Certificate]]
+type GetCertificate = Callable[[], Awaitable[Certificate]]
 """Returns the dashboard's current certificate. Raises SwarmletError."""
 
 

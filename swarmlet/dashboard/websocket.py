@@ -52,7 +52,7 @@ LOGGED_OUT: Final = 4401
 
 log = structlog.get_logger(__name__)
 
-Messages = AsyncGenerator[Row]
+type Messages = AsyncGenerator[Row]
 
 
 async def serve(request: web.Request) -> web.WebSocketResponse:

@@ -3,13 +3,11 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from swarmlet.api.errors import Unavailable
 
 JOBS_MAX: Final = 16
-
-T = TypeVar("T")
 
 
 class Worker:
@@ -19,7 +17,7 @@ class Worker:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="dashboard")
         self._jobs: list[Future[Any]] = []
 
-    async def run(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Runs `work` in the thread and returns its result. Raises Unavailable if JOBS_MAX are pending."""
         # Not a counter of callers: a job continues if its page is closed.
         self._jobs = [job for job in self._jobs if not job.done()]

@@ -58,7 +58,7 @@ KINDS = (
     volumes,
 )
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _RUNNING_CHANGES = web.AppKey("at_work", TaskSet)
 

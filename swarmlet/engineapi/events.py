@@ -29,7 +29,7 @@ RETRY_SECONDS: Final = 1.0
 _CONTAINER_TYPE: Final = "container"
 _WAITING_MAX: Final = 1_000
 
-Event = dict[str, Any]
+type Event = dict[str, Any]
 
 
 async def stream(request: web.Request) -> web.StreamResponse:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 from google.protobuf.message import Message
@@ -33,9 +33,6 @@ _STRICT: Final = {
 }
 
 _SECONDS = re.compile(r"([0-9]{1,10})(?:\.([0-9]{1,9}))?")
-
-M = TypeVar("M", bound=Message)
-R = TypeVar("R")
 
 
 class TooLarge(SwarmletError):
@@ -131,7 +128,7 @@ class PruneConditions:
         )
 
 
-async def message_of(request: web.Request, kind: type[M]) -> M:
+async def message_of[M: Message](request: web.Request, kind: type[M]) -> M:
     """Parses the request's body, which is Docker's JSON, into a protobuf message."""
     return await _parse(request, partial(from_docker, kind))
 
@@ -144,7 +141,7 @@ async def json_of(request: web.Request) -> dict[str, Any]:
     return data
 
 
-async def _parse(request: web.Request, convert: Callable[[object], R]) -> R:
+async def _parse[R](request: web.Request, convert: Callable[[object], R]) -> R:
     """Parses the request's JSON body and applies `convert`, in a thread if the body is large."""
     body = await _read_body(request)
 

@@ -4,7 +4,7 @@ import asyncio
 import json
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 from google.protobuf.message import Message
@@ -19,14 +19,12 @@ _COMMANDS_SHARED_WITH_DOCKER: Final = re.compile(
     r'(?<=")swarmlet(?= (swarm (init|join|join-token|leave|unlock)|service update|network create)\b)'
 )
 
-M = TypeVar("M", bound=Message)
-
 
 def json_response(data: object, status: int = 200) -> web.Response:
     return _encoded_json_response(_encode_json(data), status)
 
 
-async def listing(messages: Sequence[M], show: Callable[[M], Any] = to_docker) -> web.Response:
+async def listing[M: Message](messages: Sequence[M], show: Callable[[M], Any] = to_docker) -> web.Response:
     """Returns a JSON array of the messages, each converted by `show`. Long lists are encoded in a thread."""
 
     def write() -> bytes:

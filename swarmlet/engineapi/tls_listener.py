@@ -27,7 +27,7 @@ NAME_LENGTH_MAX: Final = 256
 FILES: Final = ("ca.pem", "cert.pem", "key.pem")
 """As in the directories of certificates that Docker's clients have."""
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+type Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 log = structlog.get_logger(__name__)
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from swarmlet.lab.cluster import Lab
     from swarmlet.lab.vms.cluster import VmLab
 
-    AnyLab = Lab | VmLab
+type AnyLab = Lab | VmLab
 
 READY_TIMEOUT_SECONDS = 10.0
 _MEMORY_MIB_MIN = 512

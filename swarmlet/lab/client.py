@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc.aio
 
@@ -22,8 +22,6 @@ from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, Statu
 CALLS_MAX = 64
 """The limit of concurrent calls per client; further calls wait."""
 RETRY_SECONDS = 0.02
-
-T = TypeVar("T")
 
 
 class NodeClient:
@@ -67,7 +65,7 @@ class NodeClient:
         return list((await result_or_raise(self.control.ListTasks(request, timeout=timeout))).tasks)
 
 
-async def result_or_raise(call: Awaitable[T]) -> T:
+async def result_or_raise[T](call: Awaitable[T]) -> T:
     """Returns a call's response; raises the matching `SwarmletError` if it fails."""
     try:
         return await call
@@ -115,5 +113,5 @@ class _ThreadedChannel:
 
     stream_stream = stream_unary
 
-    def _run_in_thread(self, function: Callable[[], T]) -> Awaitable[T]:
+    def _run_in_thread[T](self, function: Callable[[], T]) -> Awaitable[T]:
         return asyncio.get_running_loop().run_in_executor(self._threads, function)

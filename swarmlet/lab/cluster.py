@@ -14,7 +14,6 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from swarmlet.api import pb
 from swarmlet.api.errors import (
@@ -50,7 +49,6 @@ from swarmlet.util.task_set import cancel
 
 _MACHINE_INTERFACES = Path("/sys/class/net")
 
-T = TypeVar("T")
 
 STOP_TIMEOUT_SECONDS = 120.0
 _TASK_STOP_SECONDS = 10.0
@@ -279,7 +277,7 @@ class Lab(ClusterView):
             node.node_id = (await self._with_log(node, call)).node_id
         self.layout.save()
 
-    async def _with_log(self, node: NodeLayout, call: Awaitable[T]) -> T:
+    async def _with_log[T](self, node: NodeLayout, call: Awaitable[T]) -> T:
         """Awaits the call, and adds the node's name and the end of its log to any error."""
         try:
             return await call

@@ -21,7 +21,7 @@ from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.transport.authorization import Peer, peer_of
 
-_Context = grpc.aio.ServicerContext[Any, Any]
+type _Context = grpc.aio.ServicerContext[Any, Any]
 
 
 @dataclass(eq=False)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 import structlog
 
@@ -40,17 +40,14 @@ KEYS_PER_ROUND_MAX = 200
 PLANNING_SECONDS_MAX = 0.002
 """How long a controller plans before others get their turn."""
 
-Key = Hashable
-Edit = Callable[[Transaction], None]
+type Key = Hashable
+type Edit = Callable[[Transaction], None]
 """One unit of change: checks again what it relies on and is never split."""
-T = TypeVar("T")
-P = ParamSpec("P")
-Stored = TypeVar("Stored", pb.Task, pb.Service)
 
 log = structlog.get_logger(__name__)
 
 
-def edit(change: Callable[Concatenate[Transaction, P], None]) -> Callable[P, Edit]:
+def edit[**P](change: Callable[Concatenate[Transaction, P], None]) -> Callable[P, Edit]:
     """Decorates a function so that a call without its transaction returns an `Edit` for a plan."""
 
     def planned(*args: P.args, **kwargs: P.kwargs) -> Edit:
@@ -59,7 +56,9 @@ def edit(change: Callable[Concatenate[Transaction, P], None]) -> Callable[P, Edi
     return planned
 
 
-def patch(planned: Stored, only_if: Callable[[Stored], bool] = lambda _: True, **fields: Any) -> Edit:
+def patch[Stored: (pb.Task, pb.Service)](
+    planned: Stored, only_if: Callable[[Stored], bool] = lambda _: True, **fields: Any
+) -> Edit:
     """Returns an edit that replaces these fields of an object, and keeps its others as they are by then.
 
     None clears a field. The edit does nothing if the object is gone, or if `only_if` rejects it.
@@ -112,7 +111,7 @@ class Controller(Protocol):
         """Returns what to change for `key`. No I/O, no clock, no randomness."""
 
 
-Step = Callable[[pb.Cluster], None]
+type Step = Callable[[pb.Cluster], None]
 """Changes the cluster object."""
 
 
@@ -242,7 +241,7 @@ class ReconcileLoop:
             # On a Conflict, the store leaves out only this edit.
             raise Conflict(str(error)) from error
 
-    async def _gather(self, steps: Iterator[T | None]) -> list[T]:
+    async def _gather[T](self, steps: Iterator[T | None]) -> list[T]:
         """Runs the steps, a few in each turn of the event loop, and returns what they yield."""
         results: list[T] = []
         while await self._store.time_slicer.run(partial(_take_some, steps, results)):
@@ -306,7 +305,7 @@ class ReconcileLoop:
         self._enqueue(due)
 
 
-def _take_some(steps: Iterator[T | None], results: list[T]) -> bool:
+def _take_some[T](steps: Iterator[T | None], results: list[T]) -> bool:
     """Runs steps for a few milliseconds, and appends to `results`. Returns whether any remain."""
     loop = asyncio.get_running_loop()
     pause_at = loop.time() + PLANNING_SECONDS_MAX

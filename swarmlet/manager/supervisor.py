@@ -13,7 +13,7 @@ import structlog
 from swarmlet.api.errors import SwarmletError
 from swarmlet.util.backoff import Backoff
 
-Job = Callable[[], Awaitable[None]]
+type Job = Callable[[], Awaitable[None]]
 """Runs until it is cancelled. It is called again after every failure."""
 
 BACKOFF_SECONDS_MIN: Final = 0.5

@@ -15,7 +15,7 @@ AVERAGED = 8 / 3
 """How many intervals are averaged: two to three reports."""
 KEPT = AVERAGED * INTERVAL_MAX
 
-_Samples = list[tuple[datetime, int]]
+type _Samples = list[tuple[datetime, int]]
 
 
 class UsageCache:

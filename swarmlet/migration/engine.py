@@ -20,7 +20,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.remote import session
 from swarmlet.provision.host import Host
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 _DIAL = "timeout 300 docker system dial-stdio"
 _START = "swarmlet:output"

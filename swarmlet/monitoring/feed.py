@@ -46,7 +46,7 @@ EVERYTHING: Final = pb.WatchRequest(kinds=(*ROWS, "cluster", "work"))
 
 log = structlog.get_logger(__name__)
 
-Frame = str | bytes
+type Frame = str | bytes
 """JSON, compressed (deflate) if it is long."""
 
 

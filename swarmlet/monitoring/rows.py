@@ -35,8 +35,8 @@ from swarmlet.store.volumes import ignores_claims
 
 FAILS_HEALTH_CHECK = "the task fails its health check"
 
-Row = dict[str, Any]
-Changeable = pb.Service | pb.Node | pb.Network | pb.Secret | pb.Config
+type Row = dict[str, Any]
+type Changeable = pb.Service | pb.Node | pb.Network | pb.Secret | pb.Config
 
 _STAGES = {pb.ROLLOUT_STAGE_PRE_START: "pre_start", pb.ROLLOUT_STAGE_CANARY: "canary"}
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 from operator import attrgetter
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from swarmlet.api import networks, pb
@@ -27,8 +26,6 @@ from swarmlet.network.traffic import AtAddress
 from swarmlet.network.virtual_services import Address, VirtualService
 from swarmlet.rules.routes.spec import target_in_endpoint
 from swarmlet.rules.services.port_targets import mesh_ports, targets_in_task
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -84,7 +81,7 @@ class _Task:
     aliases: Sequence[str]
 
 
-class NetworkReader(Generic[T]):
+class NetworkReader[T]:
     """Applies a function to each network with its services, and again only once one of them has changed."""
 
     def __init__(self, read_one: Callable[[pb.Network, Sequence[ServiceOnNetwork]], T | None]) -> None:

@@ -10,7 +10,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.networks import VXLAN_PORT
 from swarmlet.network.virtual_services import Address
 
-Interface = IPv4Interface | IPv6Interface
+type Interface = IPv4Interface | IPv6Interface
 
 
 def mac_of(address: IPv4Address) -> str:

@@ -45,7 +45,7 @@ STALL_SECONDS: Final = 3.0
 log = structlog.get_logger(__name__)
 
 
-Probe = Callable[
+type Probe = Callable[
     [EndpointTable, Sequence[NodePath], Collection[NodePath]], Awaitable[Mapping[NodePath, bool]]
 ]
 """Returns whether each path answers, for those that it has a way to probe.

@@ -55,7 +55,7 @@ NAMES_WAIT_SECONDS_MAX = 4.0
 
 log = structlog.get_logger(__name__)
 
-_Failures = list[SwarmletError | OSError]
+type _Failures = list[SwarmletError | OSError]
 
 
 class _Stage(Coalescer):

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address
 from itertools import count
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 
@@ -47,8 +46,6 @@ _DRAIN_POLL_SECONDS = 0.03
 IPVS_SCOPE = Scope(has_ipvs=True, ipset=CHAIN, extra=has_forwarded)
 
 log = structlog.get_logger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -221,7 +218,7 @@ class Sandbox:
         finally:
             self._beginnings -= 1
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs a short function in the container's namespace. Raises NotFound if that is not open."""
         namespace = self._namespace
         if namespace is None:

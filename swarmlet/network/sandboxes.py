@@ -30,7 +30,7 @@ from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer
 from swarmlet.util.task_set import TaskSet
 
-Synced = tuple[Mapping[str, IPv4Address], Mapping[str, int] | BaseException]
+type Synced = tuple[Mapping[str, IPv4Address], Mapping[str, int] | BaseException]
 """A container's addresses, by network, and what `Sandbox.sync` returned or raised for it."""
 
 APPEAR_TIMEOUT_SECONDS = 120.0

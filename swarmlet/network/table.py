@@ -6,12 +6,10 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.rules.services.port_targets import ipv6_address
-
-T = TypeVar("T")
 
 SERVING = (
     pb.ENDPOINT_STATE_ACTIVE,
@@ -124,7 +122,7 @@ def _parse_ip(address: str) -> IPv4Address | IPv6Address:
     return ip.ipv4_mapped or ip if isinstance(ip, IPv6Address) else ip
 
 
-class ServiceReader(Generic[T]):
+class ServiceReader[T]:
     """Applies a function to the services of successive tables, and caches the results.
 
     The result for a service is kept for as long as the table has the same object, so that only changed

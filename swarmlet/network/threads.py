@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import ParamSpec, TypeVar
 
 IDLE_SECONDS = 10.0
 AT_ONCE_MAX = 4
@@ -18,11 +17,8 @@ AT_ONCE_MAX = 4
 NFTABLES_AT_ONCE_MAX = 16
 """The same for writes to nftables, which mostly wait in the kernel."""
 
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
 
-_Inbox = SimpleQueue[Callable[[], None]]
+type _Inbox = SimpleQueue[Callable[[], None]]
 
 
 class CachedThreadPool(Executor):
@@ -31,7 +27,7 @@ class CachedThreadPool(Executor):
         self._idle: list[_Inbox] = []
         """A stack, so that light work keeps only one thread alive."""
 
-    def submit(self, work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
         with self._lock:
             inbox = self._idle.pop() if self._idle else None
@@ -60,12 +56,14 @@ class CachedThreadPool(Executor):
 POOL = CachedThreadPool()
 
 
-async def in_thread(work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
+async def in_thread[**P, T](work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
     """Like `asyncio.to_thread`, in the data plane's own thread pool."""
     return await asyncio.get_running_loop().run_in_executor(POOL, partial(work, *args, **options))
 
 
-def limited(work: Callable[[S], Awaitable[T]], at_once: int = AT_ONCE_MAX) -> Callable[[S], Awaitable[T]]:
+def limited[S, T](
+    work: Callable[[S], Awaitable[T]], at_once: int = AT_ONCE_MAX
+) -> Callable[[S], Awaitable[T]]:
     """Returns `work`, limited to `at_once` concurrent calls."""
     semaphore = asyncio.Semaphore(at_once)
 
@@ -76,7 +74,7 @@ def limited(work: Callable[[S], Awaitable[T]], at_once: int = AT_ONCE_MAX) -> Ca
     return call_with_semaphore
 
 
-def resolve(future: Future[T], work: Callable[[], T]) -> None:
+def resolve[T](future: Future[T], work: Callable[[], T]) -> None:
     """Runs `work` unless the future is cancelled, and sets the result or the exception."""
     if future.set_running_or_notify_cancel():
         try:

@@ -23,7 +23,7 @@ class Traffic(NamedTuple):
         return Traffic(*(now - was if now >= was else now for now, was in zip(self, before, strict=True)))
 
     def plus(self, more: Traffic) -> Traffic:
-        return Traffic(*map(add, self, more))
+        return Traffic(*map(add, self, more, strict=True))
 
 
 class AtAddress(NamedTuple):

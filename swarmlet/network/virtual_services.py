@@ -17,13 +17,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.traffic import Traffic
 
-Address = IPv4Address | IPv6Address
-K = TypeVar("K")
+type Address = IPv4Address | IPv6Address
 
 
 class BalancerFailed(FailedPrecondition):
@@ -52,7 +51,7 @@ class VirtualService:
         return int(self.address)
 
 
-def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
+def changed_keys[K](before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
     """Returns the keys that were added, removed or given another value. Quick for identical values."""
     changed = [key for key, value in after.items() if (old := before.get(key)) is not value and old != value]
     return [*changed, *(before.keys() - after.keys())]

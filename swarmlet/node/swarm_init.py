@@ -8,7 +8,6 @@ import random
 from contextlib import suppress
 from copy import deepcopy
 from datetime import datetime
-from typing import TypeVar
 
 from swarmlet.admission import CHECKS
 from swarmlet.api import pb
@@ -33,8 +32,6 @@ from swarmlet.store.watch import ObjectChange
 
 LEADER_SECONDS = 20.0
 USABLE_TIMEOUT_SECONDS = 5.0
-
-Founded = TypeVar("Founded", pb.SwarmInitResponse, pb.RestoreResponse)
 
 
 def root_for(request: pb.SwarmInitRequest, config: DaemonConfig, now: datetime) -> RootCA:
@@ -159,7 +156,9 @@ async def found_cluster(
     await until_usable(manager.store, swarm.identity.node_id)
 
 
-async def founded(swarm: SwarmNode, response: type[Founded]) -> Founded:
+async def founded[Founded: (pb.SwarmInitResponse, pb.RestoreResponse)](
+    swarm: SwarmNode, response: type[Founded]
+) -> Founded:
     """Waits until this manager leads, and returns a response with its id, its address and the join tokens."""
     assert swarm.manager is not None
     await swarm.manager.wait_until_leading(LEADER_SECONDS)

@@ -38,7 +38,7 @@ NO_NODES = "no_nodes"
 VOLUME = "volume"
 NODE_DOWN = "node_down"
 
-Check = Callable[[NodeInfo], Collection[str]]
+type Check = Callable[[NodeInfo], Collection[str]]
 """Returns what a node lacks for one task, worded for the task's status; empty if it lacks nothing."""
 
 

@@ -7,7 +7,7 @@ from swarmlet.api import pb
 from swarmlet.placement.filters import FILTERS, Filter, Pipeline
 from swarmlet.placement.node_set import NodeInfo
 
-NetworkLookup = Callable[[str], pb.Network | None]
+type NetworkLookup = Callable[[str], pb.Network | None]
 
 ROOM_FILTERS = tuple(
     node_filter for node_filter in FILTERS if node_filter.reason in ("resources", "host_port", "max_replicas")

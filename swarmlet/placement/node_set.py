@@ -23,7 +23,7 @@ from swarmlet.rules.nodes.memory import is_oom_error
 from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.store.tables import Tables
 
-HostPort = tuple[pb.PortProtocol.ValueType, int]
+type HostPort = tuple[pb.PortProtocol.ValueType, int]
 """(protocol, port)"""
 _ALL_ADDRESSES = ("", "0.0.0.0", "::")
 

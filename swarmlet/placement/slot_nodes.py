@@ -10,7 +10,7 @@ from swarmlet.api.taskstate import is_desired, is_terminal
 from swarmlet.rules.nodes.spread import TASKS_AT_A_TIME
 from swarmlet.rules.tasks.slot_tasks import slot_order
 
-NodeLookup = Callable[[str], pb.Node | None]
+type NodeLookup = Callable[[str], pb.Node | None]
 
 
 def slot_nodes(tasks: Iterable[pb.Task], node_of: NodeLookup) -> Generator[None, None, dict[int, str]]:

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from copy import deepcopy
-from typing import TypeVar
 
 import click
 
@@ -34,8 +33,6 @@ _MEMBERSHIP_TIMEOUT_SECONDS = 60.0
 _READY_TIMEOUT_SECONDS = 120.0
 _SESSION_TIMEOUT_SECONDS = 5.0
 _RESTORE_TIMEOUT_SECONDS = 600.0
-
-Response = TypeVar("Response")
 
 
 def init_swarm(
@@ -294,7 +291,7 @@ def _context_for(host: Host, name: str) -> tuple[str, list[str]]:
         return name, contexts.hosts_of(name)
 
 
-def _with_address(
+def _with_address[Response](
     host: Host, request: pb.SwarmInitRequest | pb.RestoreRequest, send: Callable[[], Response]
 ) -> Response:
     """Calls `send`; if the host's address is ambiguous, retries advertising the one that ssh reached.

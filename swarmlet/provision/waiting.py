@@ -4,7 +4,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import TypeVar
 
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, failures_of
@@ -14,8 +13,6 @@ _POLL_SECONDS = 0.5
 _ELECTION_TIMEOUT_SECONDS = 90.0
 _PARALLEL_MAX = 8
 """The limit of parallel hosts: each may need a session with a manager, and sshd allows ten per login."""
-
-Item = TypeVar("Item")
 
 
 def connect_patiently(options: GlobalOptions) -> Client:
@@ -54,7 +51,7 @@ def reporter(say: Callable[[str], None]) -> Callable[[list[str]], None]:
     return report
 
 
-def parallel_failures_of(act: Callable[[Item], object], items: Sequence[Item]) -> list[str]:
+def parallel_failures_of[Item](act: Callable[[Item], object], items: Sequence[Item]) -> list[str]:
     """Calls `act` for the items in parallel threads, and returns the text of each CliError."""
     slots = threading.Semaphore(_PARALLEL_MAX)
 

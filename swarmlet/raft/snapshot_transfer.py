@@ -8,7 +8,6 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import structlog
 
@@ -27,7 +26,6 @@ RETRY_SECONDS = 10.0
 FEED_BYTES = 64 << 10
 """How much of a snapshot is parsed at once on the event loop: that takes a few milliseconds."""
 
-R = TypeVar("R")
 
 log = structlog.get_logger(__name__)
 
@@ -145,7 +143,7 @@ class SnapshotManager:
         finally:
             self._rewriting = None
 
-    async def _in_round(self, call: Callable[[], R]) -> R:
+    async def _in_round[R](self, call: Callable[[], R]) -> R:
         """Runs `call` in the next round, and returns its result."""
         done: asyncio.Future[R] = asyncio.get_running_loop().create_future()
 

@@ -106,8 +106,8 @@ class Outcome(Enum):
     REFUSED = "refused"
 
 
-ProposalCallback = Callable[[object, Outcome | None], None]
-SendFunction = Callable[[str, pb.RaftMessage, bool], None]
+type ProposalCallback = Callable[[object, Outcome | None], None]
+type SendFunction = Callable[[str, pb.RaftMessage, bool], None]
 """peer, message, after_sync"""
 
 

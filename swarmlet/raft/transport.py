@@ -38,10 +38,10 @@ LET_IN = b"\x01"
 _DATE_CAUSES = {9: pb.REFUSAL_CAUSE_NOT_YET_VALID, 10: pb.REFUSAL_CAUSE_EXPIRED}
 """Refusal causes by OpenSSL's verify code. It checks the dates last, so the certificate is the peer's own."""
 
-Connect = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[object]]
+type Connect = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[object]]
 """(node id, address, protocol): connects to that node and to no other. Raises OSError or SwarmletError."""
 
-OnMessage = Callable[[str, pb.RaftMessage], asyncio.Future[None] | None]
+type OnMessage = Callable[[str, pb.RaftMessage], asyncio.Future[None] | None]
 
 log = structlog.get_logger(__name__)
 

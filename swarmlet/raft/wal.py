@@ -57,7 +57,7 @@ _RECORD_COMMIT = 4
 
 REWRITE_FRAME_BYTES = 256 << 10
 
-Entry = tuple[bytes, int, int]
+type Entry = tuple[bytes, int, int]
 """Command, index, term: PySyncObj's order."""
 
 AHEAD_BYTES = 1 << 20

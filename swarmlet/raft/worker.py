@@ -8,10 +8,9 @@ import asyncio
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
-R = TypeVar("R")
-_Job = tuple[Callable[[], object], Callable[[Any, BaseException | None], None]]
+type _Job = tuple[Callable[[], object], Callable[[Any, BaseException | None], None]]
 
 
 class Worker:
@@ -23,7 +22,7 @@ class Worker:
         self._thread = threading.Thread(target=self._run_jobs, name=name, daemon=True)
         self._thread.start()
 
-    async def run(self, call: Callable[[], R]) -> R:
+    async def run[R](self, call: Callable[[], R]) -> R:
         """Runs `call` in the thread and returns its result. Cancelling the wait does not cancel the call."""
         done: asyncio.Future[R] = self._loop.create_future()
 

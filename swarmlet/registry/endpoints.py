@@ -25,7 +25,7 @@ _SYSTEM_AUTHORITIES = (
     Path("/etc/ssl/cert.pem"),
 )
 
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+type Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
@@ -59,7 +59,6 @@ _REFUSALS = (
 )
 """tar's messages, which often say what it would do instead, and the reason for the user."""
 
-T = TypeVar("T")
 _threads = ThreadPoolExecutor(2 * TRANSFERS_MAX, "archive")
 
 
@@ -264,11 +263,13 @@ def _first_lines(messages: IO[bytes]) -> str:
     return "; ".join(line.removeprefix("tar: ") for line in lines[:2]) or "tar was killed"
 
 
-async def _in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def _in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     return await asyncio.get_running_loop().run_in_executor(_threads, function, *arguments)
 
 
-async def _walk_in_thread(directory: Path, consume: Callable[[Iterator[tuple[str, os.stat_result]]], T]) -> T:
+async def _walk_in_thread[T](
+    directory: Path, consume: Callable[[Iterator[tuple[str, os.stat_result]]], T]
+) -> T:
     """Runs `consume` in a thread on the tree's entries, in a fixed order. Raises FailedPrecondition."""
     is_cancelled = threading.Event()
 

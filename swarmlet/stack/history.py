@@ -78,8 +78,8 @@ class ServiceHistory:
         return self.role.must_complete or runs_once(self.service)
 
 
-Histories = Mapping[str, ServiceHistory]
-PastDeployment = list[tuple[str, pb.ServiceRevision]]
+type Histories = Mapping[str, ServiceHistory]
+type PastDeployment = list[tuple[str, pb.ServiceRevision]]
 """The revisions that one deployment has made, with the names of their services; the oldest first."""
 
 

@@ -23,10 +23,10 @@ from swarmlet.store.authors import CONTROLLER
 from swarmlet.store.lineage import lineage
 from swarmlet.util.plurals import first_few
 
-Setting = tuple[str, str]
+type Setting = tuple[str, str]
 """The path of a key; and an entry, if the key has a list of texts."""
-Settings = Mapping[Setting, Any]
-Edit = tuple[pb.ServiceRevision, pb.ServiceRevision]
+type Settings = Mapping[Setting, Any]
+type Edit = tuple[pb.ServiceRevision, pb.ServiceRevision]
 """Two consecutive revisions, of which the second was made outside the files."""
 
 _NAMES_MAX = 20

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from swarmlet.api import pb
 
-Ids = Mapping[tuple[str, str], str]
+type Ids = Mapping[tuple[str, str], str]
 """By the kind and the name: `("network", "shop_default")`."""
 
 

@@ -19,7 +19,7 @@ _LATE_NS = 10**9
 _COMMIT_NS_MAX = 30 * 10**9
 """How long after a step such a change can be stored."""
 
-Dated = pb.Task | pb.Service | pb.Node
+type Dated = pb.Task | pb.Service | pb.Node
 
 
 class ClockSteps:

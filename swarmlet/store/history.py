@@ -24,7 +24,7 @@ REVISIONS_SHOWN: Final = 10
 REVISIONS_KEPT: Final = REVISIONS_SHOWN + 1
 """One more than is shown, to compute what the oldest shown revision changed."""
 
-ReadKey = tuple[str] | tuple[str, str, object]
+type ReadKey = tuple[str] | tuple[str, str, object]
 """What a transaction has read: all objects of a kind, or those of a kind under one key of an index."""
 
 

@@ -12,7 +12,7 @@ from swarmlet.rules.data.writers import Program
 from swarmlet.rules.tasks.slot_tasks import slot_of
 from swarmlet.store.tables import Tables
 
-_ProgramKey = tuple[str, int, str]
+type _ProgramKey = tuple[str, int, str]
 """A service's id, a version of its spec, and the id of a one-off task, which has a command of its own."""
 
 

@@ -43,7 +43,7 @@ OPERATIONS_REMEMBERED = 10_000
 RETRIES_MAX = 50
 """How often a change is tried while it conflicts; of several that conflict, one succeeds every time."""
 
-_Fill = Callable[[Transaction], bool]
+type _Fill = Callable[[Transaction], bool]
 """Makes a transaction's changes, and returns whether to commit it."""
 
 log = structlog.get_logger(__name__)

@@ -8,7 +8,7 @@ Every method that reads objects records that in `reads`, on which `isolation` de
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import count
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -27,7 +27,7 @@ from swarmlet.rules.services.budget import budget_group
 from swarmlet.rules.services.in_use import is_removed, references, stored_references
 from swarmlet.store.history import History, ReadKey
 
-StoredObject = (
+type StoredObject = (
     pb.Cluster
     | pb.Node
     | pb.Service
@@ -41,27 +41,11 @@ StoredObject = (
     | pb.PushedImage
     | pb.Work
 )
-T = TypeVar(
-    "T",
-    pb.Cluster,
-    pb.Node,
-    pb.Service,
-    pb.Task,
-    pb.Network,
-    pb.Secret,
-    pb.Config,
-    pb.Certificate,
-    pb.VolumeClaim,
-    pb.FollowedTag,
-    pb.PushedImage,
-    pb.Work,
-)
 
-M = TypeVar("M", bound=Message)
 
-IndexKeys = Callable[[T], Iterable[object]]
+type IndexKeys[T: StoredObject] = Callable[[T], Iterable[object]]
 
-KINDS: dict[type[StoredObject], str] = {
+KINDS: dict[type[Any], str] = {
     type(getattr(pb.StoreObject(), name)): name for name in pb.StoreObject.DESCRIPTOR.fields_by_name
 }
 """The name of each kind of object, which is also its field in a `StoreObject`."""
@@ -70,7 +54,7 @@ _revisions = count(1)
 """One counter for all tables, so that no two of them ever have the same revision."""
 
 
-class Table(Generic[T]):
+class Table[T: StoredObject]:
     """Objects of one kind by id, by unique name, and by the indexes it was made with."""
 
     def __init__(
@@ -386,11 +370,11 @@ class Tables:
         self.work = Table(pb.Work, unique_name=lambda w: w.spec.name)
         # Every table above; snapshots have them in the same order.
         tables: list[Table[Any]] = list(vars(self).values())
-        self._by_type: dict[type[StoredObject], Table[Any]] = {table.content: table for table in tables}
+        self._by_type: dict[type[Any], Table[Any]] = {table.content: table for table in tables}
         self._by_kind = {table.kind: table for table in self.all_tables()}
         self.history = History()
 
-    def table_of(self, kind: type[T]) -> Table[T]:
+    def table_of[T: StoredObject](self, kind: type[T]) -> Table[T]:
         return self._by_type[kind]
 
     def table_of_kind(self, kind: str) -> Table[Any]:
@@ -463,7 +447,7 @@ def unwrap(wrapped: pb.StoreObject) -> StoredObject:
     return value
 
 
-def copy_of(value: M) -> M:
+def copy_of[M: Message](value: M) -> M:
     """Returns a copy that shares no memory with the message that `value` may be a part of."""
     copy = type(value)()
     copy.CopyFrom(value)
@@ -476,7 +460,7 @@ def wrap(value: StoredObject) -> pb.StoreObject:
     return wrapped
 
 
-SlotKey = tuple[str, int, str]
+type SlotKey = tuple[str, int, str]
 
 
 def slot_key(task: pb.Task) -> SlotKey:

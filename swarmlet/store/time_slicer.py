@@ -5,11 +5,8 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
-from typing import TypeVar
 
 import structlog
-
-R = TypeVar("R")
 
 SHARED_SECONDS = 0.003
 """The time budget of all computations in one loop iteration; the rest waits for the next."""
@@ -27,7 +24,7 @@ class TimeSlicer:
     def __init__(self) -> None:
         self._pieces: deque[Callable[[], None]] = deque()
 
-    async def run(self, compute: Callable[[], R]) -> R:
+    async def run[R](self, compute: Callable[[], R]) -> R:
         """Runs `compute` in a time slice and returns its result. It may take a few milliseconds."""
         loop = asyncio.get_running_loop()
         outcome: asyncio.Future[R] = loop.create_future()

@@ -7,20 +7,20 @@ function; nothing here commits, waits or changes the tables.
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import cast
+from typing import Any, cast
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, NotFound
 from swarmlet.store.authors import current_author
-from swarmlet.store.tables import KINDS, SlotKey, StoredObject, T, Tables, copy_of, kind_of, slot_key, unwrap
+from swarmlet.store.tables import KINDS, SlotKey, StoredObject, Tables, copy_of, kind_of, slot_key, unwrap
 
 CHANGES_MAX = 48
 """Changes in one transaction: each keeps the event loop busy for some 100 µs, on every manager."""
 TRANSACTION_BYTES_MAX = 1_500_000
 """Size of one encoded transaction (SwarmKit's MaxTransactionBytes)."""
 
-_Key = tuple[type[StoredObject], str]
-Unit = Callable[["Transaction"], None]
+type _Key = tuple[type[Any], str]
+type Unit = Callable[["Transaction"], None]
 """One part of a batch, committed whole or not at all."""
 
 
@@ -43,14 +43,14 @@ class Transaction:
         # What the running unit of a batch replaced, to put it back.
         self._undo: list[tuple[_Key, pb.StoreChange | None]] = []
 
-    def get(self, kind: type[T], object_id: str) -> T | None:
+    def get[T: StoredObject](self, kind: type[T], object_id: str) -> T | None:
         """The object with the changes of this transaction so far; None if there is none."""
         change = self._changes.get((kind, object_id))
         if change is not None:
             return None if change.kind == pb.CHANGE_KIND_DELETE else cast(T, unwrap(change.object))
         return self.view.table_of(kind).get(object_id)
 
-    def create(self, value: T) -> None:
+    def create[T: StoredObject](self, value: T) -> None:
         """Adds an object; its id must be set and new. Raises AlreadyExists for a taken name or id."""
         if not value.id:
             raise ValueError(f"a {kind_of(value)} without an id")
@@ -64,7 +64,7 @@ class Transaction:
             # Deleted and made again within one transaction: replaced.
             self._record(pb.CHANGE_KIND_UPDATE, value, expected_version=deleted.expected_version)
 
-    def update(self, value: T) -> None:
+    def update[T: StoredObject](self, value: T) -> None:
         """Replaces an object; `value.version` must be the one that was read.
 
         Raises NotFound, Conflict when it changed since, AlreadyExists for a taken name.
@@ -83,7 +83,7 @@ class Transaction:
             self._record(pending.kind, value, expected_version=pending.expected_version)
 
     @contextmanager
-    def edit(self, value: T) -> Iterator[T]:
+    def edit[T: StoredObject](self, value: T) -> Iterator[T]:
         """Yields a copy of the object to change, and passes it to `update` when the block ends.
 
         Nothing is written when the block raises.
@@ -92,7 +92,7 @@ class Transaction:
         yield changed
         self.update(changed)
 
-    def delete(self, kind: type[T], object_id: str) -> None:
+    def delete[T: StoredObject](self, kind: type[T], object_id: str) -> None:
         """Removes an object as it is now. Raises NotFound."""
         current = self.get(kind, object_id)
         if current is None:
@@ -138,7 +138,7 @@ class Transaction:
         for key, change in reversed(list(self._undo)):
             self._set(key, change)
 
-    def _check_name(self, value: T) -> None:
+    def _check_name[T: StoredObject](self, value: T) -> None:
         """Raises AlreadyExists when, as this transaction leaves things, another object has the name."""
         kind = type(value)
         table = self.view.table_of(kind)

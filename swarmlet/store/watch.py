@@ -43,7 +43,7 @@ class ObjectChange:
         return old != (None if self.new is None else facts(self.new))
 
 
-ChangeFilter = Callable[[ObjectChange], bool]
+type ChangeFilter = Callable[[ObjectChange], bool]
 
 
 class Listener(Protocol):

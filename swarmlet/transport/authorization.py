@@ -11,7 +11,7 @@ import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -43,11 +43,10 @@ NOTIFIES_REMOVED_NODES = "/swarmlet.v1.Dispatcher/Session"
 NOTIFIES_DEMOTED_MANAGERS = "/swarmlet.v1.RaftMembership"
 """Demoted managers may call this service, which likewise refuses them itself."""
 
-if TYPE_CHECKING:
-    # These classes are generic only in the stubs.
-    _Context = grpc.aio.ServicerContext[Any, Any]
-    _Handler = grpc.RpcMethodHandler[Any, Any]
-    _Entered = Callable[[_Context], AbstractAsyncContextManager["_Call"]]
+# These classes are generic only in the stubs.
+type _Context = grpc.aio.ServicerContext[Any, Any]
+type _Handler = grpc.RpcMethodHandler[Any, Any]
+type _Entered = Callable[[_Context], AbstractAsyncContextManager[_Call]]
 
 
 @dataclass(frozen=True)

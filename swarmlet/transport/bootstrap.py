@@ -27,7 +27,7 @@ import ssl
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 import grpc
 import structlog
@@ -87,10 +87,9 @@ _FAILURES_PER_SECOND = 1.0
 _FAILURES_PEERS_MAX = 4096
 _ERROR_TEXT_MAX = 500
 
-Admit = Callable[[asyncio.BaseTransport], asyncio.Protocol]
+type Admit = Callable[[asyncio.BaseTransport], asyncio.Protocol]
 """Returns what handles the connection of a caller. Raises SwarmletErrors for refused callers."""
-R = TypeVar("R", pb.GetRootCertificateResponse, pb.IssueCertificateResponse)
-Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificateResponse]]
+type Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificateResponse]]
 
 
 class BootstrapServer:
@@ -342,7 +341,7 @@ class _Client:
             )
         return roots[digests.index(digest)]
 
-    async def call(
+    async def call[R: (pb.GetRootCertificateResponse, pb.IssueCertificateResponse)](
         self,
         path: str,
         context: ssl.SSLContext,

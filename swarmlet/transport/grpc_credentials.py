@@ -19,7 +19,7 @@ log = structlog.get_logger(__name__)
 KEEPALIVE_PERIOD_MS = 10_000
 KEEPALIVE_TIMEOUT_MS = 3_000
 
-Options = Sequence[tuple[str, int]]
+type Options = Sequence[tuple[str, int]]
 
 _BOTH_SIDES: Options = (
     *MESSAGE_OPTIONS,

@@ -15,7 +15,7 @@ BODY_BYTES_MAX: Final = 64 << 10
 """A longer body is not looked at."""
 BODY_TIMEOUT_SECONDS: Final = 5.0
 
-CallHook = Callable[[bytes, bool], Awaitable[None]]
+type CallHook = Callable[[bytes, bool], Awaitable[None]]
 """Takes a hook's digest, and whether to check the image. Raises NotFound and other SwarmletErrors."""
 
 

@@ -16,9 +16,9 @@ from swarmlet.util.task_set import TaskSet
 
 BODY_BYTES_MAX = 64 * 1024
 
-Response = tuple[int, Mapping[str, str], bytes]
+type Response = tuple[int, Mapping[str, str], bytes]
 """Status, headers and body."""
-Handler = Callable[[web.BaseRequest, bytes], Awaitable[Response]]
+type Handler = Callable[[web.BaseRequest, bytes], Awaitable[Response]]
 """Is given the request and its body."""
 
 # aiohttp logs every malformed request with its bytes. Anybody can send those, and they may hold a token.

@@ -3,9 +3,7 @@
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 async def cancel(*futures: asyncio.Future[Any] | None) -> None:
@@ -29,7 +27,7 @@ async def first_of(*coroutines: Coroutine[Any, Any, Any]) -> list[asyncio.Task[A
     return [task for task in tasks if task in finished_tasks]
 
 
-async def run_to_completion(coroutine: Coroutine[Any, Any, T]) -> T:
+async def run_to_completion[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs the coroutine and returns its result. If the caller is cancelled, it still waits for the end.
 
     For work that must be over before the next one begins, such as writing a file in a thread.
@@ -54,13 +52,13 @@ class TaskSet:
     def __init__(self) -> None:
         self.tasks: set[asyncio.Task[Any]] = set()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(coroutine)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
         return task
 
-    async def run_shielded(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_shielded[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs the coroutine and returns its result. It continues if the caller is cancelled."""
         return await asyncio.shield(self.spawn(coroutine))
 

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from time import monotonic
-from typing import TypeVar
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
@@ -12,8 +11,6 @@ from swarmlet.lab.client import NodeClient
 from swarmlet.lab.cluster import Lab
 from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.clusters.control import RETRY_SECONDS
-
-Object = TypeVar("Object")
 
 
 class Board:
@@ -85,7 +82,7 @@ class Board:
             self._changed.notify_all()
 
 
-def _put(table: dict[str, Object], key: str, item: Object, gone: bool) -> None:
+def _put[Object](table: dict[str, Object], key: str, item: Object, gone: bool) -> None:
     if gone:
         table.pop(key, None)
     else:

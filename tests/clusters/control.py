@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic
-from typing import TypeVar
 from uuid import uuid4
 
 from swarmlet.api import pb
@@ -11,13 +10,11 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, 
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 
-Response = TypeVar("Response")
-
 CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.02
 
 
-async def persistently(
+async def persistently[Response](
     lab: Lab, call: Callable[[NodeClient], Awaitable[Response]], *, timeout: float = 30.0
 ) -> Response:
     """Returns the response of any live manager. Retries until the timeout, then raises the last error."""

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import wait
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 import pytest
@@ -29,8 +29,6 @@ from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, Statu
 from swarmlet.util import syscalls
 from tests import cli_runner, debians, lab_logs
 from tests.engine.engine import EngineMissing, root_file_system
-
-T = TypeVar("T")
 
 COMMAND_TIMEOUT_SECONDS = 90.0
 SLEEPER = ("none", "sleep", "3600")
@@ -168,7 +166,7 @@ class Commands:
         )
 
     @staticmethod
-    def until(response: Callable[[], T], what: str, *, timeout: float = 45.0) -> T:
+    def until[T](response: Callable[[], T], what: str, *, timeout: float = 45.0) -> T:
         """Polls `response` and returns its first truthy result. Fails after `timeout`, naming `what`.
 
         Use that result instead of querying again, since the state may change. It sleeps about two thirds of

@@ -13,7 +13,7 @@ from tests.engine.engine import IMAGE
 from tests.unit.runtime.builders import RESOURCES, no_progress
 from tests.unit.runtime.builders import make_task as make_plain_task
 
-Daemon = Callable[[], DockerRuntime]
+type Daemon = Callable[[], DockerRuntime]
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ pytestmark = [
     pytest.mark.engine,
     pytest.mark.skipif(not DOCKER, reason="needs the docker command line"),
 ]
-Docker = Callable[..., Awaitable[bytes]]
+type Docker = Callable[..., Awaitable[bytes]]
 
 
 @pytest.fixture

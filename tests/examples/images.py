@@ -79,8 +79,6 @@ def redis(directory):
 
 def python(directory, requirements):
     """Has the tests' own Python. Its pip finds the wheels in the image, since lab hosts reach no index."""
-    if sys.version_info < (3, 12):
-        raise EngineMissing("Django needs Python 3.12 or newer")
     program, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib")).resolve()
     (pip,) = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or library / "ensurepip/_bundled").glob(
         "pip-*.whl"

@@ -75,7 +75,7 @@ _ANY: Final = st.recursive(
     max_leaves=8,
 )
 
-Schema = Mapping[str, Any]
+type Schema = Mapping[str, Any]
 
 
 @dataclass(frozen=True)

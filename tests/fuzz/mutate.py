@@ -6,12 +6,10 @@ Everything takes its chance from the generator given, so a seed repeats a run.
 import random
 import struct
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
-
-M = TypeVar("M", bound=Message)
 
 INPUT_BYTES_MAX = 1 << 16
 PIECES_MAX = 24
@@ -122,7 +120,7 @@ def mutate_text(text: str, rng: random.Random) -> str:
 # ---- messages -----------------------------------------------------------------
 
 
-def mutate_encoded(data: bytes, kind: type[M], rng: random.Random) -> bytes:
+def mutate_encoded[M: Message](data: bytes, kind: type[M], rng: random.Random) -> bytes:
     """An encoded message with its fields changed, or sometimes its bytes."""
     message = kind()
     try:

@@ -22,7 +22,7 @@ from tests.fuzz.target import require
 _KEYS = KeyRing(SealingKey(b"for fuzz", bytes(range(32))))
 """Always the same, so that another process can open what one has found."""
 
-State = tuple[tuple[tuple[bytes, int, int], ...], int, str | None]
+type State = tuple[tuple[tuple[bytes, int, int], ...], int, str | None]
 
 
 class _InDirectory:

@@ -128,7 +128,7 @@ class Templates(_Text):
 
 # ---- values of flags ------------------------------------------------------------
 
-_Parser = Callable[[str], object]
+type _Parser = Callable[[str], object]
 _MOMENT = datetime(2026, 1, 2, tzinfo=UTC)
 
 

@@ -26,7 +26,7 @@ REUSE_MODE = Path("/proc/sys/net/ipv4/vs/conn_reuse_mode")
 TOTAL_RETRANSMISSIONS = struct.Struct("100xI")
 """In `struct tcp_info`."""
 
-SetBackends = Callable[[Sequence[str], Sequence[str]], Awaitable[object]]
+type SetBackends = Callable[[Sequence[str], Sequence[str]], Awaitable[object]]
 """Takes the names of the active and the draining servers."""
 
 

@@ -15,7 +15,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
-from typing import TypeVar
 
 from swarmlet.network.netlink.namespaces import Namespace
 
@@ -24,7 +23,6 @@ PING_TIMEOUT_SECONDS, PINGS_MAX = 1.0, 3
 """An interface that has just come up may lose the first."""
 TCP, UDP, SCTP = socket.IPPROTO_TCP, socket.IPPROTO_UDP, socket.IPPROTO_SCTP
 
-T = TypeVar("T")
 _RESOLVE_MILLISECONDS = 200
 """The interval between ARP or NDP requests. The kernel sends three."""
 _IP_RECVERR, _IPV6_RECVERR = 11, 25
@@ -53,7 +51,7 @@ class Host:
     namespace: Namespace
     address6: str = ""
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Calls `work` in this host's network namespace, and returns its result."""
         return self.namespace.call(work)
 

@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 
 from dnslib import DNSRecord
 
-Address = tuple[str, int]
-Request = Callable[[Address, int], Awaitable[bytes]]
+type Address = tuple[str, int]
+type Request = Callable[[Address, int], Awaitable[bytes]]
 """Sends the request with this number on a new connection, and returns the response: `ok...` if it is good."""
 
 TIMEOUT_SECONDS = 15.0

@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import databases, postgres
 
-Files = dict[str, Path]
+type Files = dict[str, Path]
 """Files and folders of this machine, by their paths in the image."""
 
 _CACHE = databases.INSTALLED / "programs"

@@ -142,7 +142,7 @@ class Client:
         return self._rng.uniform(*CALL_SECONDS)
 
 
-_Answer = pb.CreateServiceResponse | pb.UpdateServiceResponse | pb.RemoveServiceResponse
+type _Answer = pb.CreateServiceResponse | pb.UpdateServiceResponse | pb.RemoveServiceResponse
 
 
 def _refusal(error: SwarmletError) -> Outcome:

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Literal
 
-Kind = Literal["read", "create", "change", "delete"]
-Outcome = Literal["unknown", "done", "exists", "gone", "conflict"]
+type Kind = Literal["read", "create", "change", "delete"]
+type Outcome = Literal["unknown", "done", "exists", "gone", "conflict"]
 
 
 @dataclass
@@ -100,7 +100,7 @@ class History:
                 yield operation
 
 
-_Configuration = tuple[str, frozenset[int]]
+type _Configuration = tuple[str, frozenset[int]]
 """A value ("" where there is none), and which of the unanswered operations have happened."""
 
 

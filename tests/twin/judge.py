@@ -13,7 +13,7 @@ from pathlib import Path, PurePosixPath
 
 TABLE = Path(__file__).parents[2] / "docs/reference/differences.md"
 
-View = Mapping[tuple[str, str], str]
+type View = Mapping[tuple[str, str], str]
 """What services see, by service and subject: "replicas", "/etc/image", a variable, or "./PATH"."""
 COMMAND = "(command)"
 """In place of a service: what `run` or `exec` saw, the command's "status", and the "order" of stopping."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-Step = tuple[str, ...]
+type Step = tuple[str, ...]
 
 IGNORED = (".env", "*.local", "*.out")
 SUBMODULE = "theme"

@@ -40,7 +40,7 @@ _PREPARE_ROOT = (
 )
 _UNHEALTHY = 'HEALTHCHECK --interval=200ms --retries=1 CMD ["false"]'
 
-Done = subprocess.CompletedProcess[str]
+type Done = subprocess.CompletedProcess[str]
 
 
 class Engines:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.tables import T
+from swarmlet.store.tables import StoredObject
 
 
 class StoreFixture:
@@ -12,7 +12,9 @@ class StoreFixture:
         self.store = store
         self.view = store.view
 
-    async def edit(self, kind: type[T], object_id: str, change: Callable[[T], object]) -> None:
+    async def edit[T: StoredObject](
+        self, kind: type[T], object_id: str, change: Callable[[T], object]
+    ) -> None:
         """Commits what `change` does to a copy of the stored object."""
 
         def write(transaction: Transaction) -> None:

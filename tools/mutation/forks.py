@@ -35,7 +35,7 @@ MEMORY_BYTES_MAX = 4 << 30
 _FORK = multiprocessing.get_context("fork")
 _OPTIONS = ("--assert=plain", "--capture=no", "-pno:terminal", "-pno:cacheprovider", "-pno:logging")
 
-Catch = Callable[[str], str]
+type Catch = Callable[[str], str]
 """Runs the tests on a source of the module, and returns what failed first; empty if nothing did."""
 
 

@@ -21,9 +21,9 @@ UNSEEN_SECONDS = 60.0
 REFUSAL_SECONDS = 60.0
 """How long a call counts as refused after its last refusal."""
 
-Services = Callable[[], Iterable[pb.ServiceEndpoints]]
+type Services = Callable[[], Iterable[pb.ServiceEndpoints]]
 """Returns the services of the node's endpoint table."""
-_Call = tuple[str, int]
+type _Call = tuple[str, int]
 """The id of a service, and a port."""
 
 

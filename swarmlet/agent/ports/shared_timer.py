@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-Condition = Callable[[float], bool]
+type Condition = Callable[[float], bool]
 """Takes the loop's time."""
 
 _timers: dict[tuple[asyncio.AbstractEventLoop, float], _Timer] = {}

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from swarmlet.agent.ports.procfs_table import ProcfsTable, tables_of
 from swarmlet.api import pb
@@ -28,8 +28,6 @@ _UNBOUND_ADDRESS = "127.255.255.254"
 """A lookup of this address finds only a listener on all addresses."""
 _HOST_SANDBOX = "default"
 """The engine's name for the namespace of containers on the host's network."""
-
-T = TypeVar("T")
 
 
 class Probe(NamedTuple):
@@ -254,7 +252,7 @@ class TaskSockets:
             return self._ingress
         return self._ipv4 or [_UNBOUND_ADDRESS]
 
-    async def _in_namespace(self, work: Callable[[], T]) -> T:
+    async def _in_namespace[T](self, work: Callable[[], T]) -> T:
         """Calls `work` in a thread: inside the task's network namespace, unless it has `own_address`."""
 
         def run() -> T:

@@ -29,7 +29,7 @@ class Account(NamedTuple):
     """Whether the image's environment variables created the account, as opposed to an init script."""
 
 
-Accounts = Mapping[str, Account]
+type Accounts = Mapping[str, Account]
 """Accounts by their hex-encoded names."""
 
 

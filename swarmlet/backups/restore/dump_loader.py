@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
@@ -68,8 +68,6 @@ _LISTENS = (
     "while read -r _ address _ state _; do case $state/$address in "
     "0A/??????7F:* | 0A/000000000000000000000000010*) ;; 0A/*) exit 0 ;; esac; done <$file; done; exit 1"
 )
-
-T = TypeVar("T")
 
 
 class Loaded(NamedTuple):
@@ -139,7 +137,7 @@ class DumpLoader:
         await self.scratch.remove(self.filled.values(), self.node_id)
         return await self._with_program_running(self._initialize_and_load(database))
 
-    async def _with_program_running(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _with_program_running[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Starts the service's program, awaits the coroutine, and stops the program. Raises _ProgramEnded."""
         started = asyncio.Event()
 

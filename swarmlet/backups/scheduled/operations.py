@@ -43,9 +43,9 @@ from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
-StateSource = Callable[[str], Awaitable[bytes]]
+type StateSource = Callable[[str], Awaitable[bytes]]
 """Returns the file of `system backup`, encrypted with that passphrase."""
-SavedCopies = set[tuple[VolumeKey, str]]
+type SavedCopies = set[tuple[VolumeKey, str]]
 """Volumes, each with the id of its node."""
 
 TRANSITION_SECONDS_MAX = 120.0

@@ -11,7 +11,7 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn, TextIO, TypeVar
+from typing import Any, NamedTuple, NoReturn, TextIO
 
 import click
 from click.shell_completion import CompletionItem
@@ -24,8 +24,6 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.options import TYPED_WORDS
 from swarmlet.client.terminal import escaping_output
 from swarmlet.util.plurals import counted
-
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 FALSE_PREFIX = "--false-"
 
@@ -115,7 +113,9 @@ class BoolFlag(click.Option):
         super().__init__(decls, **{"default": None, "is_flag": True, **attrs})
 
     @staticmethod
-    def option(*param_decls: str, **attrs: Any) -> Callable[[Decorated], Decorated]:
+    def option[Decorated: Callable[..., Any]](
+        *param_decls: str, **attrs: Any
+    ) -> Callable[[Decorated], Decorated]:
         """Like click.option, for a BoolFlag."""
         return click.option(*param_decls, cls=BoolFlag, **{"default": False, **attrs})
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 import click
 from click.shell_completion import CompletionItem
 
-Offer = Callable[[click.Context, str], Sequence[str | CompletionItem]]
+type Offer = Callable[[click.Context, str], Sequence[str | CompletionItem]]
 
 
 def words(*fixed_words: str) -> Offer:

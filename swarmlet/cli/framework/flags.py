@@ -7,7 +7,7 @@ import click
 
 from swarmlet.cli.framework.command import BoolFlag
 
-Flags = Callable[[Callable[..., Any]], Callable[..., Any]]
+type Flags = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 def together(*flags: Flags) -> Flags:

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -18,8 +18,6 @@ WAIT_TIMEOUT_HELP = (
     "fails again and again, no limit while images are pulled and health checks begin; 0 for no limit at all)"
 )
 
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-
 
 def parse_wait_timeout(text: str) -> WaitTimeout:
     """Parses a duration, or a number of seconds as in `docker compose --wait-timeout`."""
@@ -27,7 +25,7 @@ def parse_wait_timeout(text: str) -> WaitTimeout:
     return WaitTimeout(nanoseconds / 1e9 if nanoseconds else math.inf, is_for_all=True)
 
 
-def wait_timeout_flag(function: Decorated) -> Decorated:
+def wait_timeout_flag[Decorated: Callable[..., Any]](function: Decorated) -> Decorated:
     """Adds `--wait-timeout`, as `wait_timeout`: a WaitTimeout, or None when not given."""
     kind = Flag("duration", parse_wait_timeout, DURATION)
     return click.option("--wait-timeout", type=kind, help=WAIT_TIMEOUT_HELP)(function)

@@ -7,7 +7,7 @@ from typing import Any
 LOCAL = "x-local"
 """Marks a bind mount whose source is on this computer, wherever that is."""
 
-Mount = Mapping[str, Any]
+type Mount = Mapping[str, Any]
 
 
 class Kind(Enum):

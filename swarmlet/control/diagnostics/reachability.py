@@ -50,7 +50,7 @@ class _Path:
         return bool(self.probes) and not any(probe.answered for _, probe in self.probes)
 
 
-_Pair = tuple[str, str]
+type _Pair = tuple[str, str]
 
 
 def path_findings(

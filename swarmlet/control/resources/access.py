@@ -11,7 +11,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from swarmlet.control.base import ControlBase
-from swarmlet.control.interface import A, ControlInterface, Operation, Q
+from swarmlet.control.interface import ControlInterface, Operation
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.store.authors import LINK, TOKEN
 from swarmlet.store.store import Transaction
@@ -114,7 +114,7 @@ class PermittedControl(ControlInterface):
         self._control = control
         self._access = access
 
-    def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+    def _handler[Q, A](self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """Returns the operation's handler. Raises PermissionDenied if the token does not permit it."""
         if needed := _missing(operation, self._access):
             raise _refusal(self._access, needed)
@@ -143,7 +143,7 @@ def _refusal(access: pb.AccessToken, needed: str) -> PermissionDenied:
     return PermissionDenied(f"{access.name} is not allowed to do this: it requires {needed}")
 
 
-def _missing(operation: Operation[Q, A], access: pb.AccessToken) -> str:
+def _missing[Q, A](operation: Operation[Q, A], access: pb.AccessToken) -> str:
     """Names the permission that the token lacks for the operation; empty if it lacks none."""
     if operation.name in _NOBODYS:
         return "the command line on a manager"

@@ -14,7 +14,7 @@ from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.rules.commands.losses import describe_loss
 from swarmlet.store.tables import Tables
 
-PlacementTrial = Callable[
+type PlacementTrial = Callable[
     [Tables, pb.PreviewServicesRequest, datetime], Awaitable[Mapping[str, Sequence[pb.UnplacedTasks]]]
 ]
 """A dry run of the scheduler. Maps the name of each service that it tried to the tasks that found no node."""

@@ -9,7 +9,7 @@ import hmac
 from collections.abc import Iterable
 from copy import deepcopy
 from datetime import datetime
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, NotFound
@@ -38,7 +38,6 @@ from swarmlet.util.plurals import plural
 if TYPE_CHECKING:
     from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
-P = TypeVar("P", pb.Config, pb.Secret)
 
 _FILTERS = frozenset({"id", "name", "label"})
 
@@ -54,7 +53,7 @@ class Payloads(ControlBase):
         await self._add_wanted(self.store.view.secrets, request.filters, response.secrets)
         return response
 
-    async def _add_wanted(
+    async def _add_wanted[P: (pb.Config, pb.Secret)](
         self, table: Table[P], conditions: Iterable[pb.Filter], copies: RepeatedCompositeFieldContainer[P]
     ) -> None:
         """Appends to `copies` the current secrets or configs that match the filters, without their data."""
@@ -83,7 +82,7 @@ class Payloads(ControlBase):
         has_same_data = hmac.compare_digest(payload.spec.data, request.data)
         return pb.GetSecretResponse(secret=self._shown(payload), has_same_data=has_same_data)
 
-    def _find_payload(self, table: Table[P], reference: str) -> P:
+    def _find_payload[P: (pb.Config, pb.Secret)](self, table: Table[P], reference: str) -> P:
         """Finds a secret or config. A removed one is found only if a service was rolled back to it."""
         payload = find_named(table, reference)
         if is_removed(payload) and not self.store.view.services.count(table.kind, payload.id):
@@ -100,7 +99,7 @@ class Payloads(ControlBase):
         index = await self._create_payload(secret, request.operation_id)
         return pb.CreateSecretResponse(secret_id=secret.id, index=index)
 
-    async def _create_payload(self, value: P, operation_id: str) -> int:
+    async def _create_payload[P: (pb.Config, pb.Secret)](self, value: P, operation_id: str) -> int:
         """Validates a new secret or config, sets its id, and stores it. Returns the commit index."""
         validate_payload_spec(value.spec)
         operation_id = self._operation_id(operation_id)
@@ -126,7 +125,7 @@ class Payloads(ControlBase):
         users = [user.id for user in self.store.view.services.find("secret", secret.id)]
         return pb.UpdateSecretResponse(secret=self._shown(secret), index=index, service_ids=users)
 
-    async def _update_payload(
+    async def _update_payload[P: (pb.Config, pb.Secret)](
         self, table: Table[P], reference: str, request: pb.UpdateConfigRequest | pb.UpdateSecretRequest
     ) -> tuple[P, int]:
         """Updates a secret or config, and returns its latest version and the commit index."""
@@ -148,7 +147,9 @@ class Payloads(ControlBase):
         index = await self._remove_payload(self.store.view.secrets, request.secret_id, request.operation_id)
         return pb.RemoveSecretResponse(index=index)
 
-    async def _remove_payload(self, table: Table[P], reference: str, operation_id: str) -> int:
+    async def _remove_payload[P: (pb.Config, pb.Secret)](
+        self, table: Table[P], reference: str, operation_id: str
+    ) -> int:
         """Removes a secret or config with all its versions, and returns the commit index.
 
         As in Docker, that is refused while a service's spec has it. A version that a task or a rollback needs
@@ -184,7 +185,7 @@ class Payloads(ControlBase):
         return await self._commit(operation_id, remove)
 
 
-def _change(
+def _change[P: (pb.Config, pb.Secret)](
     transaction: Transaction,
     table: Table[P],
     payload: P,

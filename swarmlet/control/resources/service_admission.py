@@ -82,7 +82,7 @@ class PlannedSpec:
     spec: pb.ServiceSpec
 
 
-Request = pb.CreateServiceRequest | pb.UpdateServiceRequest | NewData | PlannedSpec
+type Request = pb.CreateServiceRequest | pb.UpdateServiceRequest | NewData | PlannedSpec
 
 
 def admit(

@@ -25,15 +25,12 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.wire import AUTHOR_METADATA
 from swarmlet.control.interface import (
     SELF,
-    A,
-    C,
     CallOptions,
+    Committed,
     ControlInterface,
-    D,
     Handling,
     Operation,
-    Q,
-    R,
+    Repeatable,
     Stream,
     Unary,
 )
@@ -63,7 +60,7 @@ LAGS_BEHIND = (
 )
 MAY_BE_DONE = "This was a second attempt: a leader that was lost meanwhile may have carried out the first"
 
-Connect = Callable[[pb.RaftMember], Any]
+type Connect = Callable[[pb.RaftMember], Any]
 """From a manager to a Control stub that reaches it (generated, or with the same methods)."""
 
 _RETRIED = (NotLeader, Unavailable, UnknownOutcome)
@@ -90,7 +87,7 @@ class ForwardingControl(ControlInterface):
         """Returns a copy of this control that applies the caller's options to each call."""
         return replace(self, options=options)
 
-    def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+    def _handler[Q, A](self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """Returns the method that serves an operation, according to its `Handling`."""
         handlers: dict[Handling, Callable[..., Any]] = {
             Handling.READ: self._read,
@@ -101,19 +98,19 @@ class ForwardingControl(ControlInterface):
         }
         return functools.partial(handlers[operation.handling], operation)
 
-    async def _read(self, operation: Unary[Q, R], request: Q) -> R:
+    async def _read[Q, R](self, operation: Unary[Q, R], request: Q) -> R:
         """Serves a read from this manager's state, after a read barrier."""
         await self.read_barrier()
         return await operation.of(self.control)(request)
 
-    async def _follow(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
+    async def _follow[Q, R](self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
         """Serves a stream from this manager's state, after a read barrier."""
         await self.read_barrier()
         async with aclosing(operation.of(self.control)(request)) as responses:
             async for response in responses:
                 yield response
 
-    async def _write(self, operation: Unary[C, D], request: C) -> D:
+    async def _write[C: Repeatable, D: Committed](self, operation: Unary[C, D], request: C) -> D:
         """Sends a write to the leader, and retries it with the same operation id until the deadline."""
         requested = copy.deepcopy(self._resolve_self(request))
         requested.operation_id = request.operation_id or new_id(self.rng)
@@ -128,7 +125,7 @@ class ForwardingControl(ControlInterface):
                 log.debug("a write is tried again", method=operation.rpc, reason=error.message)
             change_count = await self._pause(change_count, deadline, is_uncertain=is_uncertain)
 
-    async def _collect(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
+    async def _collect[Q, R](self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
         """Yields the leader's responses. Raises Unavailable if the leader is lost after the first one."""
         deadline = self._deadline()
         change_count = 0
@@ -154,7 +151,7 @@ class ForwardingControl(ControlInterface):
                     error.args = (f"{error.message}\n{MAY_BE_DONE}",)
                 raise
 
-    def _stream_from_leader(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
+    def _stream_from_leader[Q, R](self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R]:
         if self.consensus.is_leader:
             return self._own(operation)(request)
         return stream(self._remote(self._other_leader(), operation), request)
@@ -198,7 +195,7 @@ class ForwardingControl(ControlInterface):
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         return pb.ReadIndexResponse(index=await self._agreed_index(self._deadline()))
 
-    async def _stream_duplex(
+    async def _stream_duplex[Q, R](
         self, operation: Stream[AsyncIterator[Q], R], requests: AsyncIterator[Q]
     ) -> AsyncGenerator[R]:
         """Relays a bidirectional stream to the leader. Never retries: a command must not start twice."""
@@ -227,7 +224,7 @@ class ForwardingControl(ControlInterface):
             change_count = await self._pause(change_count, deadline, is_uncertain=False)
         return leader
 
-    def _resolve_self(self, request: Q) -> Q:
+    def _resolve_self[Q](self, request: Q) -> Q:
         """Returns the request with "self" replaced by this node's id, since the leader would use its own."""
         for name in ("node", "node_id"):
             if getattr(request, name, None) == SELF:
@@ -235,11 +232,11 @@ class ForwardingControl(ControlInterface):
                 setattr(request, name, self.consensus.node_id)
         return request
 
-    def _own(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+    def _own[Q, A](self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """Returns the operation's method on this manager's own control, audited for the caller."""
         return operation.of(self.control.by(self._author()))
 
-    def _remote(self, leader: pb.RaftMember, operation: Operation[Q, A]) -> Any:
+    def _remote[Q, A](self, leader: pb.RaftMember, operation: Operation[Q, A]) -> Any:
         """Returns the operation's method on a stub for the leader. A change sends its author as metadata."""
         method = getattr(self.connect(leader), operation.rpc)
         if not operation.is_change:
@@ -289,7 +286,9 @@ class ForwardingControl(ControlInterface):
         leader = self._other_leader()
         return (await self._attempt_elsewhere(leader, ControlInterface.read_index, request, deadline)).index
 
-    async def _attempt(self, operation: Unary[C, D], request: C, deadline: float) -> D:
+    async def _attempt[C: Repeatable, D: Committed](
+        self, operation: Unary[C, D], request: C, deadline: float
+    ) -> D:
         """Tries a write once on the leader, and waits up to APPLIED_SECONDS until it is visible here."""
         if not self.consensus.is_leader:
             response = await self._attempt_elsewhere(self._other_leader(), operation, request, deadline)
@@ -301,7 +300,7 @@ class ForwardingControl(ControlInterface):
         except TimeoutError:
             raise no_leader(self.consensus, self.control.store.view, is_uncertain=True) from None
 
-    async def _attempt_elsewhere(
+    async def _attempt_elsewhere[Q, R](
         self, leader: pb.RaftMember, operation: Unary[Q, R], request: Q, deadline: float
     ) -> R:
         """Calls `leader`, but only until another manager leads: the old leader may be gone without a sign.

@@ -9,7 +9,7 @@ import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import grpc
 import grpc.aio
@@ -25,16 +25,7 @@ from swarmlet.api.wire import (
     MAJORITY_LOST_TRAILER,
     STALE_METADATA,
 )
-from swarmlet.control.interface import (
-    OPERATIONS,
-    CallOptions,
-    ControlInterface,
-    Operation,
-    Q,
-    R,
-    Stream,
-    Unary,
-)
+from swarmlet.control.interface import OPERATIONS, CallOptions, ControlInterface, Operation, Stream, Unary
 from swarmlet.control.serving.quorum_errors import QuorumLost, QuorumLostMeanwhile
 from swarmlet.transport.grpc_streams import CallStatus, raise_if_cancelled, sending
 
@@ -47,23 +38,22 @@ RESPONSE_MARGIN_SECONDS = 0.5
 """Reserved from the caller's timeout, so that the reason for a failure still reaches it."""
 
 
-ControlSource = Callable[[CallOptions], ControlInterface]
+type ControlSource = Callable[[CallOptions], ControlInterface]
 """Returns the present control for a call with these options."""
-Identify = Callable[[Any], Awaitable[pb.Author | None]]
+type Identify = Callable[[Any], Awaitable[pb.Author | None]]
 """Returns the author of a call, by its context."""
 
-if TYPE_CHECKING:
-    _Context = grpc.aio.ServicerContext[Any, Any]
-    # The generated stubs are typed as if they blocked, also on an asyncio channel.
-    UnaryMethod = Callable[..., Awaitable[R]] | grpc.UnaryUnaryMultiCallable[Any, R]
-    StreamMethod = Callable[..., AsyncIterator[R]] | grpc.UnaryStreamMultiCallable[Any, R]
+type _Context = grpc.aio.ServicerContext[Any, Any]
+# The generated stubs are typed as if they blocked, also on an asyncio channel.
+type UnaryMethod[R] = Callable[..., Awaitable[R]] | grpc.UnaryUnaryMultiCallable[Any, R]
+type StreamMethod[R] = Callable[..., AsyncIterator[R]] | grpc.UnaryStreamMultiCallable[Any, R]
 
 
 class ConnectionLost(Unavailable):
     """The connection broke during the call: the request may have been carried out."""
 
 
-async def call(method: UnaryMethod[R], request: object, *, timeout: float | None = None) -> R:
+async def call[R](method: UnaryMethod[R], request: object, *, timeout: float | None = None) -> R:
     """Makes one unary call of a stub's method; `timeout` in seconds. Raises SwarmletErrors."""
     try:
         return await cast(Callable[..., Awaitable[R]], method)(request, timeout=timeout)
@@ -75,7 +65,7 @@ async def call(method: UnaryMethod[R], request: object, *, timeout: float | None
         raise ConnectionLost("the connection was closed") from None
 
 
-async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R]:
+async def stream[R](method: StreamMethod[R], request: object) -> AsyncGenerator[R]:
     """The responses of a streaming call of a stub's method. Raises SwarmletErrors.
 
     The call ends with the generator: close it (contextlib.aclosing) when done.
@@ -166,7 +156,7 @@ def options_of(context: _Context, author: pb.Author | None = None) -> CallOption
     return CallOptions(may_be_stale, remaining - min(RESPONSE_MARGIN_SECONDS, remaining / 2), author)
 
 
-async def _serve_unary(
+async def _serve_unary[Q, R](
     control: ControlSource,
     identify: Identify,
     operation: Unary[Q, R],
@@ -178,7 +168,7 @@ async def _serve_unary(
         return await operation.of(control(options))(request)
 
 
-async def _serve_stream(
+async def _serve_stream[Q, R](
     control: ControlSource,
     identify: Identify,
     operation: Stream[Q, R],

@@ -6,7 +6,7 @@ The texts are Docker's, with the name of our command.
 from collections.abc import Callable
 
 from swarmlet.api.errors import FailedPrecondition, Unavailable
-from swarmlet.control.interface import A, ControlInterface, Operation, Q
+from swarmlet.control.interface import ControlInterface, Operation
 
 NOT_IN_SWARM = (
     'This node is not a swarm manager. Use "swarmlet swarm init" or "swarmlet swarm join" '
@@ -34,7 +34,7 @@ class NotManagerControl(ControlInterface):
     def __init__(self, reason: str) -> None:
         self._reason = reason
 
-    def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+    def _handler[Q, A](self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """Returns a method that refuses every request."""
         kind = Unavailable if self._reason == MANAGER_NOT_READY else FailedPrecondition
 

@@ -13,7 +13,7 @@ RESPONSE_BYTES_MAX = 1_000_000
 """The approximate size at which a new response begins; far below gRPC's limit for a message."""
 
 
-_Event = tuple[pb.ChangeKind.ValueType, StoredObject]
+type _Event = tuple[pb.ChangeKind.ValueType, StoredObject]
 
 
 class Watches(ControlBase):

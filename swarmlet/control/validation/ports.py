@@ -13,7 +13,7 @@ from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.store.tables import Tables
 from swarmlet.transport.addresses import ALTERNATE_PORT, split_address, tls_ports
 
-_Port = tuple[int, int]
+type _Port = tuple[int, int]
 
 
 def check_ports(

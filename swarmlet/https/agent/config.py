@@ -56,8 +56,8 @@ _TRANSPORT: Final = {
     "maxIdleConnsPerHost": 200,
 }
 
-Json = dict[str, Any]
-Tasks = list[tuple[pb.TaskEndpoint, str]]
+type Json = dict[str, Any]
+type Tasks = list[tuple[pb.TaskEndpoint, str]]
 # No client trusts the certificate, so its dates do not matter. The end means "no expiry" (RFC 5280, 4.1.2.5).
 _NOT_BEFORE, _NOT_AFTER = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 

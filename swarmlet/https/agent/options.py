@@ -46,7 +46,7 @@ _ROOT: Final = {"redirectRegex": {"regex": "^(https?://[^/?]*)[^?]*", "replaceme
 # Traefik lets a trusted proxy set these, and most proxies pass on what their client has sent.
 _FORGEABLE: Final = ("X-Forwarded-Host", "X-Forwarded-Method", "X-Forwarded-Prefix", "X-Forwarded-Uri")
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 @dataclass(frozen=True)

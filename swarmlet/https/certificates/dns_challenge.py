@@ -30,7 +30,7 @@ REMOVAL_SECONDS = (5, 3600)
 REMOVAL_ATTEMPTS_MAX = 32
 """About a day."""
 
-Edit = Callable[[pb.Certificate, Callable[[pb.Certificate], None]], Awaitable[None]]
+type Edit = Callable[[pb.Certificate, Callable[[pb.Certificate], None]], Awaitable[None]]
 
 log = structlog.get_logger(__name__)
 

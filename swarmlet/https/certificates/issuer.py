@@ -38,7 +38,6 @@ from swarmlet.https.certificates.outside import (
     Outside,
     RateLimited,
     Session,
-    T,
 )
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.store.authors import acting_as, controller
@@ -79,7 +78,7 @@ def default_dependencies(default_directory: str) -> Outside:
 
         return AcmeSession(settings, account_key_pem, binding_key)
 
-    async def in_thread(work: Callable[..., T], /, *arguments: Any) -> T:
+    async def in_thread[T](work: Callable[..., T], /, *arguments: Any) -> T:
         return await asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
 
     return Outside(default_directory, connect, check_name, in_thread, LexiconProvider())

@@ -2,11 +2,9 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from swarmlet.api import pb
-
-T = TypeVar("T")
 
 
 class OrderError(Exception):
@@ -106,7 +104,7 @@ class DnsProvider(Protocol):
 class Blocking(Protocol):
     """Runs a blocking function in a thread."""
 
-    def __call__(self, work: Callable[..., T], /, *arguments: Any) -> Awaitable[T]: ...
+    def __call__[T](self, work: Callable[..., T], /, *arguments: Any) -> Awaitable[T]: ...
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from swarmlet.store.tables import Tables
 
 DYNAMIC_PORTS = range(30000, 32768)
 
-_Port = tuple[int, int]
+type _Port = tuple[int, int]
 """(protocol, published port)"""
 
 

@@ -19,7 +19,6 @@ from collections.abc import (
 )
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
 
 import structlog
 
@@ -59,7 +58,6 @@ SERVICES_AT_A_TIME = 5
 OPENED_AT_A_TIME = 64
 """How many sessions begin at the same time: under a new leader, all nodes wait for the same barrier."""
 
-T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -181,7 +179,7 @@ class Dispatcher:
         self._leads.set()
         self.draining.begin(stopping, self.table.revision)
 
-    async def _for_each(self, values: Sequence[T], at_a_time: int, call: Callable[[T], object]) -> None:
+    async def _for_each[T](self, values: Sequence[T], at_a_time: int, call: Callable[[T], object]) -> None:
         """Calls `call` for each value, in time-sliced batches that do not block the event loop."""
 
         def call_some(first: int) -> None:

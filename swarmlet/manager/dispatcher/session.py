@@ -10,7 +10,7 @@ import asyncio
 import functools
 import math
 from collections.abc import Callable, Iterable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import structlog
 
@@ -36,10 +36,9 @@ PAYLOAD_BYTES_MAX = 16 << 20
 
 HEARTBEAT_ACK = pb.ManagerMessage(heartbeat_ack=pb.HeartbeatAck()).SerializeToString()
 
-_Parts = tuple[bytes, ...]
+type _Parts = tuple[bytes, ...]
 """The serialised parts of one message. They stay separate so that shared parts are not copied per agent."""
 
-S = TypeVar("S", bound="_Closable")
 
 log = structlog.get_logger(__name__)
 
@@ -98,7 +97,7 @@ class _Closable(Protocol):
         """Ends the session."""
 
 
-async def begun(time_slicer: TimeSlicer, begin: Callable[[], S]) -> S:
+async def begun[S: _Closable](time_slicer: TimeSlicer, begin: Callable[[], S]) -> S:
     """Calls `begin` in a time slice and returns its session; closes it if cancelled meanwhile."""
     sessions: list[S] = []
     try:

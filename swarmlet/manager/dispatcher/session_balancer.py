@@ -17,7 +17,7 @@ MOVED_MIN = 5
 TOLERANCE = 1.2
 """Sessions are moved off a manager only if it has more than this multiple of its fair share."""
 
-Sessions = Mapping[str, Sequence[Session]]
+type Sessions = Mapping[str, Sequence[Session]]
 """Sessions by the address of the manager that relays them. The leader's own have the empty address."""
 SENT_AGAIN_SECONDS = 300.0
 """An agent is not moved twice within this time: one that returns at once cannot reach the other manager."""

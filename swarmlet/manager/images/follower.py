@@ -44,7 +44,7 @@ from swarmlet.store.store import Store, Transaction
 from swarmlet.store.watch import ObjectChange
 from swarmlet.util.task_set import TaskSet
 
-CheckTag = Callable[[str, Sequence[bytes], str], Awaitable[TagCheck]]
+type CheckTag = Callable[[str, Sequence[bytes], str], Awaitable[TagCheck]]
 """As `registry.tags.check_tag`."""
 
 FIRST_CHECK_WITHIN: Final = timedelta(seconds=30)

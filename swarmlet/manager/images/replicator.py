@@ -49,7 +49,7 @@ _NEVER = datetime.min.replace(tzinfo=UTC)
 
 log = structlog.get_logger(__name__)
 
-_Copy = tuple[str, str]
+type _Copy = tuple[str, str]
 """An image's name and a node's id."""
 
 

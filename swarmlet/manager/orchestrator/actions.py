@@ -40,7 +40,7 @@ class Act(NamedTuple):
     """Whether it stops a serving task before its successor runs, which counts against the parallelism."""
 
 
-Action = Wait | Act
+type Action = Wait | Act
 
 
 def wait_for(reason: str, since: datetime, duration: timedelta, now: datetime) -> Wait | None:

@@ -17,7 +17,7 @@ from swarmlet.store.tables import Tables
 
 WAIT_SECONDS_MAX = 120
 
-HasReported = Callable[[str], bool]
+type HasReported = Callable[[str], bool]
 """Whether the stored states of a node's tasks are up to date. After a boot they still say Running."""
 
 

@@ -8,7 +8,6 @@ takes the replacement to its end.
 from collections.abc import Sequence
 from copy import deepcopy
 from datetime import datetime
-from typing import TypeAlias
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
@@ -36,7 +35,7 @@ from swarmlet.rules.tasks.slot_tasks import SlotTasks, ended_by_itself
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, data_of, slot_key
 
-Cause: TypeAlias = pb.ReplacementCause.ValueType
+type Cause = pb.ReplacementCause.ValueType
 _FORCED = (pb.REPLACEMENT_CAUSE_BACKUP, pb.REPLACEMENT_CAUSE_VOLUME_MOVE, pb.REPLACEMENT_CAUSE_VOLUME_CLAIM)
 """A user has asked for these stops, so they ignore the order and the budget."""
 

@@ -36,7 +36,7 @@ from swarmlet.store.watch import ObjectChange
 NEW_SLOTS_PER_PASS_MAX = 2_000
 """Limits the duration of one pass. The remaining slots are created in the next pass."""
 
-ContextOf = Callable[[pb.Service], PlanContext]
+type ContextOf = Callable[[pb.Service], PlanContext]
 
 
 @dataclass

@@ -33,7 +33,7 @@ CLOCK_SLACK = timedelta(minutes=1)
 
 NOT_ASSIGNED_MESSAGE = "shut down before it was assigned to a node"
 
-NodeLookup = Callable[[str], pb.Node | None]
+type NodeLookup = Callable[[str], pb.Node | None]
 
 
 class NodeFit(Enum):

@@ -26,10 +26,10 @@ from swarmlet.rules.nodes.spread import Spread
 
 NODES_AT_A_TIME = 100
 
-_Rank = tuple[bool, int, bool, int, float, MemoryRank, int, bytes]
+type _Rank = tuple[bool, int, bool, int, float, MemoryRank, int, bytes]
 """Blamed, turn after a rejection, impaired; replicas; last failure, memory, other tasks, hash."""
 _REPLICAS = 3
-_Heap = list[tuple[_Rank, NodeInfo]]
+type _Heap = list[tuple[_Rank, NodeInfo]]
 
 
 class Ranking:

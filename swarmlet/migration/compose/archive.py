@@ -33,8 +33,8 @@ from swarmlet.rules.data.project_files import (
 _END = bytes(2 * tarfile.BLOCKSIZE)
 _NO_DATA = frozenset({BYTECODE, RECORD})
 
-_Entry = tuple[tarfile.TarInfo, IO[bytes] | None]
-ReadPart = Callable[[str], AbstractContextManager[IO[bytes]]]
+type _Entry = tuple[tarfile.TarInfo, IO[bytes] | None]
+type ReadPart = Callable[[str], AbstractContextManager[IO[bytes]]]
 """Opens the engine's archive of one path in the source."""
 
 

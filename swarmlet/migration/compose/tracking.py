@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 from swarmlet.compose.up.checkout.git import SUBMODULE_MODE, GitFailed, parse_index
 from swarmlet.migration.compose.old_server import OldServer
 
-Index = dict[PurePosixPath, str]
+type Index = dict[PurePosixPath, str]
 """Git's id of each tracked file's content."""
 
 

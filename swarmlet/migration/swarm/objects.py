@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -29,8 +29,7 @@ from swarmlet.stack.references import refer_by_id
 VXLAN_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 """An option that Docker's swarm adds itself, with the ids that it has allocated."""
 
-AnySpec = pb.NetworkSpec | pb.SecretSpec | pb.ConfigSpec | pb.ServiceSpec
-Spec = TypeVar("Spec", bound=AnySpec)
+type AnySpec = pb.NetworkSpec | pb.SecretSpec | pb.ConfigSpec | pb.ServiceSpec
 
 
 @dataclass
@@ -76,7 +75,7 @@ def create_missing(client: Client, specs: Specs, *, with_registry_auth: bool) ->
     return errors + failures_of(create, missing(services, client.find(pb.Service)))
 
 
-def missing(desired: Iterable[Spec], current: Iterable[Any]) -> Iterator[Spec]:
+def missing[Spec: AnySpec](desired: Iterable[Spec], current: Iterable[Any]) -> Iterator[Spec]:
     """Yields the specs whose names no current object has, and says which are skipped."""
     names = {stored.spec.name for stored in current}
     for spec in desired:

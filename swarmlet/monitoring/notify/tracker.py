@@ -10,7 +10,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from copy import deepcopy
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL, Problem
@@ -34,8 +34,7 @@ REASON_LENGTH_MAX: Final = 400
 _CHECK_OUTPUT: Final = re.compile(r"(?<=task: unhealthy): .*")
 """A health check's output is one line. It is not posted: it may have a URL with a password."""
 
-Key = tuple[str, str]
-K = TypeVar("K")
+type Key = tuple[str, str]
 
 
 class Tracker:
@@ -94,7 +93,7 @@ class Tracker:
         return now - self._critical.last_seen[key] >= _resolve_seconds(recurrences)
 
 
-class _Sightings(Generic[K]):
+class _Sightings[K]:
     """Since when, and until when, each key was seen. A short absence does not count."""
 
     def __init__(self) -> None:

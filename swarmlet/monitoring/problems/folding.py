@@ -16,10 +16,10 @@ from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.data.storage import claimable_names
 from swarmlet.rules.tasks.slot_tasks import SlotTasks
 
-Holders = Mapping[str, Collection[str]]
+type Holders = Mapping[str, Collection[str]]
 """The ids of the nodes with a claim, by the name of the volume or path."""
 
-_Suspect = tuple[str, Fault]
+type _Suspect = tuple[str, Fault]
 """A node's id, which is empty if no node can be the cause, and the faults that would make it the cause."""
 
 

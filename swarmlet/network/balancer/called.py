@@ -8,13 +8,10 @@ services, and the kernel's counters show whether one can have begun a flow since
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TypeVar
 
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.virtual_services import Address
 from swarmlet.util.kernel_files import read_kernel_file
-
-T = TypeVar("T")
 
 _DIRECTORY = "/proc/thread-self/net"
 _COLUMNS = frozenset((b"ForwDatagrams", b"ActiveOpens", b"RetransSegs", b"OutDatagrams"))
@@ -31,7 +28,7 @@ class CalledAddresses:
         self._counters: object = None
         self._destinations: set[bytes] | None = None
 
-    def select(self, by_address: Mapping[Address, T]) -> Mapping[Address, T]:
+    def select[T](self, by_address: Mapping[Address, T]) -> Mapping[Address, T]:
         """Returns the items to whose addresses there may be flows. Raises OSError."""
         if not by_address:
             return by_address

@@ -62,7 +62,7 @@ _PROTOCOL = 83
 
 log = structlog.get_logger(__name__)
 
-Kernel = Mapping[int, KernelService]
+type Kernel = Mapping[int, KernelService]
 
 
 class IpvsBalancer:

@@ -48,7 +48,7 @@ class Family:
 IPV4 = Family("ip", "ipv4_addr", "icmp type echo-request", "icmp")
 IPV6 = Family("ip6", "ipv6_addr", "icmpv6 type echo-request", "ipv6-icmp")
 
-_Hooks = tuple[str, str, str]
+type _Hooks = tuple[str, str, str]
 """The hook that balances some packets, the chain that refuses them, and its hook."""
 _OWN, _FORWARDED = ("output", "refuse", "output"), ("prerouting", "refuse_forwarded", "forward")
 

@@ -8,7 +8,7 @@ from ipaddress import ip_interface
 from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
 
-_NetworkAddress = tuple[str, str]
+type _NetworkAddress = tuple[str, str]
 """A network's id, and an address on it with its prefix length."""
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from ipaddress import IPv4Address, ip_address
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dnslib import EDNS0, QTYPE, RCODE, DNSError, DNSRecord
 
@@ -36,8 +36,6 @@ _RECEIVED_BYTES_MAX = 65535
 _DNS_PORT = 53
 _DNS_BYTES_MAX = 4096
 
-K = TypeVar("K")
-
 
 class _Family(NamedTuple):
     """Echo requests of one address family (RFC 792, RFC 4443)."""
@@ -58,7 +56,7 @@ _FAMILIES = {
 
 
 @dataclass
-class ProbeResponses(Generic[K]):
+class ProbeResponses[K]:
     answered: dict[K, bytes] = field(default_factory=dict)
     refused: dict[K, str] = field(default_factory=dict)
     """What our own kernel did not send, and why."""
@@ -126,7 +124,7 @@ async def echo(
     return await _exchange(sock, packets, key_of, ROUNDS_SECONDS)
 
 
-async def ping(
+async def ping[K](
     sock: socket.socket, targets: Mapping[K, Sequence[IPv4Address]], waits_seconds: Sequence[float]
 ) -> dict[K, bool]:
     """Returns whether each target answers at one of its addresses, unless our own kernel refused to ask.
@@ -219,7 +217,7 @@ def internet_checksum(data: bytes) -> int:
     return int(~(total + (total >> 16)) & 0xFFFF)
 
 
-async def _exchange(
+async def _exchange[K](
     sock: socket.socket,
     packets: Mapping[K, Sequence[tuple[bytes, tuple[str, int]]]],
     key_of: Callable[[bytes, str], K | None],
@@ -267,7 +265,7 @@ async def _exchange(
     return responses
 
 
-def _send(
+def _send[K](
     sock: socket.socket, key: K, packet: bytes, address: tuple[str, int], responses: ProbeResponses[K]
 ) -> None:
     """Sends the packet, and records in `responses` whether the local kernel refused it."""

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Ite
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_address, ip_interface
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -54,8 +54,7 @@ _DRIFT_MESSAGES = {
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
-Run = Callable[[Callable[[], Any]], Awaitable[Any]]
+type Run = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs something in a namespace's thread."""
 
 
@@ -344,7 +343,7 @@ async def _probe_tcp(source: ProbeSource, reached: Iterable[pb.NetworkProbe], ta
     # The container may just have ended.
     with suppress(SwarmletError, OSError), ExitStack() as stack:
         sockets = await source.run(lambda: [stack.enter_context(probes.tcp_socket()) for _ in tried])
-        await asyncio.gather(*map(connect, sockets, tried))
+        await asyncio.gather(*map(connect, sockets, tried, strict=True))
 
 
 async def _echo(

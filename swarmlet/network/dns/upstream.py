@@ -28,7 +28,7 @@ _FLAGS = 3
 """The byte of a packet whose lower half is the response code."""
 _REFUSALS = (RCODE.SERVFAIL, RCODE.NOTIMP, RCODE.REFUSED)
 
-Opener = Callable[[socket.SocketKind], Awaitable[socket.socket]]
+type Opener = Callable[[socket.SocketKind], Awaitable[socket.socket]]
 """Makes a non-blocking socket to ask from."""
 
 log = structlog.get_logger(__name__)

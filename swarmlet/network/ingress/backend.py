@@ -48,7 +48,7 @@ class Forward:
         return f"{self.number}/{self.protocol}"
 
 
-Forwards = Mapping[str, Forward]
+type Forwards = Mapping[str, Forward]
 """By port, such as "8080/tcp"."""
 
 SAMPLE_PORTS: Forwards = {

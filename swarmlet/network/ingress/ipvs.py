@@ -65,7 +65,7 @@ LINGER_SECONDS = 60.0
 """How long connections last after their port was unpublished: the tasks of a removed service finish them."""
 _ICMP_RATE_LIMIT = Path("/proc/sys/net/ipv4/icmp_ratelimit")
 
-Services = Mapping[PortService, KernelService]
+type Services = Mapping[PortService, KernelService]
 
 log = structlog.get_logger(__name__)
 

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, ip_network
-from typing import TypeVar
 
 import structlog
 
@@ -49,8 +48,6 @@ _REMEDY = "stop that, or publish another port, or only on an address that it doe
 _UNCHECKED = "the node does not publish it yet"
 
 log = structlog.get_logger(__name__)
-
-T = TypeVar("T")
 
 
 class PublishedPorts:
@@ -93,7 +90,7 @@ class PublishedPorts:
         """Repairs the host's side of the ingress, which `sync` does not check. Returns the repair count."""
         return 0 if self._ingress is None else await self._ingress.repair_host()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs a short function in the ingress namespace. Raises NotFound if there is no namespace."""
         if self.namespace is None:
             raise NotFound("the ingress namespace does not exist")

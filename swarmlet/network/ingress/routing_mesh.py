@@ -67,7 +67,7 @@ class IngressNetwork:
     """Its MAC is 02:42 and the bytes of the address, as everywhere on the cluster's networks."""
 
 
-Attach = Callable[[str, str], Awaitable[str]]
+type Attach = Callable[[str, str], Awaitable[str]]
 """`Overlays.attach`: network id, MAC -> name of an interface in the host's namespace that is plugged
 into the network. Called when the ingress namespace has none, for example because it was deleted."""
 

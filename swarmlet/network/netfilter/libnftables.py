@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from pyroute2.netlink import NETLINK_NETFILTER, NLMSG_ERROR
@@ -28,8 +28,6 @@ from swarmlet.network.netlink.raw import HEADER, query
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest, attributes, encode
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.util.kernel_files import FD_SETSIZE
-
-T = TypeVar("T")
 
 _JSON_OUTPUT = 1 << 4
 _TERSE_OUTPUT = 1 << 11
@@ -115,7 +113,7 @@ class Generations:
         """
         self._generation_by_table[table] = generation()
 
-    def verify(self, table: str, read: Callable[[], T]) -> T:
+    def verify[T](self, table: str, read: Callable[[], T]) -> T:
         """Returns the result of `read`. The table then counts as intact, until the caller finds otherwise."""
         before = generation()
         result = read()

@@ -15,7 +15,7 @@ from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_DELSETELEM, NFT_MSG_NEW
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, encode, nested
 from swarmlet.network.virtual_services import BalancerFailed
 
-Element = tuple[str, bytes, bytes | str]
+type Element = tuple[str, bytes, bytes | str]
 """Map or set, key, and its data: a value, the name of a chain to go to, or nothing in a set."""
 
 _BEGIN, _END = (

@@ -7,10 +7,7 @@ change of backends rarely needs a new rule, and never removes one.
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Mapping
-from typing import Generic, NamedTuple, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
+from typing import NamedTuple
 
 
 class Chain(NamedTuple):
@@ -23,7 +20,7 @@ class Chain(NamedTuple):
         return f"among_{self.size}" if self.number == 1 else f"among_{self.size}_{self.number}"
 
 
-class RoundRobinChains(Generic[K, V]):
+class RoundRobinChains[K: Hashable, V]:
     """Allocates the round-robin chains of one table to services of the type V."""
 
     def __init__(

@@ -10,16 +10,13 @@ import struct
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import lru_cache
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import structlog
 
 from swarmlet.network.netfilter import nft_elements
 from swarmlet.network.netfilter.libnftables import FAMILIES, Nft
 from swarmlet.network.virtual_services import Address, BalancerFailed, changed_keys
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
 _VOLATILE_FIELDS = ("handle", "elem", "count")
 """They change while the rules stay the same. Newer versions list the count of a set that has a size."""
@@ -41,7 +38,7 @@ class ElementKey(NamedTuple):
     key: tuple[Word, ...]
 
 
-Elements = Mapping[ElementKey, tuple[Word, ...]]
+type Elements = Mapping[ElementKey, tuple[Word, ...]]
 """Their values; those of sets are empty."""
 
 
@@ -73,7 +70,7 @@ def goto(chain: str) -> Word:
     return Word(f"goto {chain}", b"")
 
 
-class RuleTable(Generic[K, V]):
+class RuleTable[K: Hashable, V]:
     """A table in the calling thread's namespace; every call has to come from the same one. Blocking.
 
     Each key and value given to `write` stands for some elements; no two of them share an element.

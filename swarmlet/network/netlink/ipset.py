@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, S
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_DUMP
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
@@ -41,8 +41,6 @@ _ALL_BITS = 0xFFFFFFFF
 _CACHED_MAX = 1 << 12
 """All containers on a network get the same entries."""
 
-K = TypeVar("K", bound=Hashable)
-
 
 class Port(NamedTuple):
     """A port on all addresses of a network."""
@@ -55,7 +53,7 @@ class Port(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Kind(Generic[K]):
+class Kind[K: Hashable]:
     """A type of set, with entries of type K."""
 
     name: str
@@ -66,7 +64,7 @@ class Kind(Generic[K]):
     read: Callable[[Message], K]
 
 
-class IpSet(Generic[K]):
+class IpSet[K: Hashable]:
     """A set in the namespace of the calling thread. Blocking.
 
     All methods raise BalancerFailed if the kernel refuses.
@@ -160,7 +158,7 @@ def _decoded(command: int, payload: bytes) -> Message:
 
 
 @lru_cache(_CACHED_MAX)
-def _decoded_entry(kind: Kind[K], attribute: bytes) -> tuple[K, int]:
+def _decoded_entry[K: Hashable](kind: Kind[K], attribute: bytes) -> tuple[K, int]:
     """Returns the key and the mark of one listed entry."""
     entry = _decoded(_LIST, bytes(4) + encode_attribute(_ENTRIES, attribute)).get_nested(
         "IPSET_ATTR_ADT", "IPSET_ATTR_DATA"
@@ -169,7 +167,7 @@ def _decoded_entry(kind: Kind[K], attribute: bytes) -> tuple[K, int]:
 
 
 @lru_cache(_CACHED_MAX)
-def _entry_change(name: str, kind: Kind[K], key: K, mark: int | None) -> NetlinkRequest:
+def _entry_change[K: Hashable](name: str, kind: Kind[K], key: K, mark: int | None) -> NetlinkRequest:
     """Returns the change that adds the entry or, without a mark, removes it."""
     entry = dict(kind.describe(key))
     if mark is None:

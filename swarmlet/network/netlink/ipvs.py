@@ -76,7 +76,7 @@ _METHODS = {_MASQUERADING: MASQUERADE, 1: "Local", 2: "Tunnel", 3: "Route"}
 
 _PROTOCOL_WORDS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp", socket.IPPROTO_SCTP: "sctp"}
 
-Backend = tuple[IPv4Address, int]
+type Backend = tuple[IPv4Address, int]
 
 
 class PortService(NamedTuple):
@@ -88,7 +88,7 @@ class PortService(NamedTuple):
     port: int
 
 
-Service = int | PortService
+type Service = int | PortService
 """How packets find a service: by their firewall mark, or by their destination."""
 
 
@@ -101,7 +101,7 @@ class KernelService:
     """Address and port (0: that of the connection) -> forwarding method and weight."""
 
 
-Command = bytes
+type Command = bytes
 """One command to IPVS, without netlink's header."""
 
 

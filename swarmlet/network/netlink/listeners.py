@@ -30,7 +30,7 @@ _DATAGRAM_BYTES_MAX = 1 << 15
 _CACHED_MAX = 1024
 """Requests and replies of an idle task are the same at every poll."""
 
-Address = tuple[str, int]
+type Address = tuple[str, int]
 
 
 class SocketEntry(NamedTuple):

@@ -17,7 +17,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import TypeVar
 
 from swarmlet.api.errors import NotFound
 from swarmlet.network.threads import POOL, resolve
@@ -28,7 +27,6 @@ _MS_BIND, _MS_REC, _MS_SHARED, _MNT_DETACH = 4096, 16384, 1 << 20, 2
 _EINVAL = 22
 _OWN = Path("/proc/self/ns/net")
 
-T = TypeVar("T")
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -57,11 +55,11 @@ class Namespace:
             self._release()
             raise
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs `work` in the namespace's thread and returns or raises what it does."""
         return await asyncio.wrap_future(self._submit(work))
 
-    def call(self, work: Callable[[], T]) -> T:
+    def call[T](self, work: Callable[[], T]) -> T:
         """Runs `work` in the namespace like `run`, but blocking."""
         return self._submit(work).result()
 
@@ -72,7 +70,7 @@ class Namespace:
             self._calls_changed.wait_for(lambda: not self._calls)
         self._release()
 
-    def _submit(self, work: Callable[[], T]) -> Future[T]:
+    def _submit[T](self, work: Callable[[], T]) -> Future[T]:
         """Queues `work` to run in the namespace. Raises NotFound after `close`."""
 
         def run_in_namespace() -> T:

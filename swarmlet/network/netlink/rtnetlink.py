@@ -32,7 +32,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 from pyroute2.netlink.marshal import Marshal
 from pyroute2.requests.main import RequestProcessor
 
-Message = Any
+type Message = Any
 """A message or nested attribute of pyroute2, which has no type annotations."""
 
 # The kernel replies to each refused change; the replies to one batch must fit in the socket's buffer.

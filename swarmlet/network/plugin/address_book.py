@@ -25,7 +25,7 @@ IDLE_SECONDS = 30.0
 OFFER_SECONDS = 30.0
 """How long the engine may take to bring a container to the address that it was given."""
 
-NetworkAddress = tuple[str, str]
+type NetworkAddress = tuple[str, str]
 """A network's id, and an address with prefix length."""
 
 log = structlog.get_logger(__name__)

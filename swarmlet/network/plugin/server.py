@@ -13,7 +13,7 @@ import json
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from aiohttp import web
@@ -43,8 +43,7 @@ _CALL_TIMEOUT_SECONDS = 25.0
 
 _CLOSE_TIMEOUT_SECONDS = 0.5
 
-Json = Mapping[str, Any]
-T = TypeVar("T", ipaddress.IPv4Interface, ipaddress.IPv6Interface)
+type Json = Mapping[str, Any]
 
 _CONNECTED_ROUTE = 1
 """The engine's type for a route without a next hop. All subnets of an overlay share one link."""
@@ -260,7 +259,7 @@ def _string_entries(value: object) -> dict[str, str]:
     return {key: item for key, item in value.items() if isinstance(item, str)}
 
 
-def _parse_address(value: object, kind: type[T]) -> T:
+def _parse_address[T: (ipaddress.IPv4Interface, ipaddress.IPv6Interface)](value: object, kind: type[T]) -> T:
     try:
         return kind(str(value))
     except ValueError:

@@ -23,7 +23,7 @@ PROBES_MAX = 8
 """How many of a port's tasks are probed."""
 NOBODY = "no task serves it"
 
-ProbeFunction = Callable[[pb.PortConfig, pb.PortProbe], Awaitable[None]]
+type ProbeFunction = Callable[[pb.PortConfig, pb.PortProbe], Awaitable[None]]
 """Probes the port, and fills in the result."""
 
 

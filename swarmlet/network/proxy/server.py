@@ -39,8 +39,8 @@ _OPENED_AT_ONCE_MAX = 100
 NO_SUCH_ADDRESS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The host lacks the address, or IPv6 altogether."""
 
-Listener = asyncio.Server | UdpForwarder
-ConnectionFactory = Callable[[BackendPool], ClientConnection]
+type Listener = asyncio.Server | UdpForwarder
+type ConnectionFactory = Callable[[BackendPool], ClientConnection]
 
 log = structlog.get_logger(__name__)
 

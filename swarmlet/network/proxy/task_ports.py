@@ -38,7 +38,7 @@ class TaskDialer(Dialer, Protocol):
     def close(self) -> None: ...
 
 
-_Resources = list[Listener | TaskDialer | asyncio.Task[None]]
+type _Resources = list[Listener | TaskDialer | asyncio.Task[None]]
 
 log = structlog.get_logger(__name__)
 

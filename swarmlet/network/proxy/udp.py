@@ -23,7 +23,7 @@ _DATAGRAM_BYTES_MAX = 65535
 _IP_PKTINFO = 8
 """From linux/in.h."""
 
-Address = tuple[Any, ...]
+type Address = tuple[Any, ...]
 
 log = structlog.get_logger(__name__)
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import grpc
 import structlog
@@ -28,11 +28,8 @@ from swarmlet.store.authors import USER
 from swarmlet.transport.peer_user import user_name
 from swarmlet.transport.ttrpc.server import CallContext, Server
 
-if TYPE_CHECKING:
-    _Context = grpc.aio.ServicerContext[Any, Any]
+type _Context = grpc.aio.ServicerContext[Any, Any]
 
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 log = structlog.get_logger(__name__)
 
@@ -101,7 +98,9 @@ async def _socket_user(context: CallContext) -> pb.Author:
     return pb.Author(kind=USER, name=await user_name(context.peer_uid))
 
 
-async def _respond(node: LocalNode, handler: Callable[[Q], Awaitable[R]], request: Q, context: _Context) -> R:
+async def _respond[Q, R](
+    node: LocalNode, handler: Callable[[Q], Awaitable[R]], request: Q, context: _Context
+) -> R:
     """Calls the handler, and reports a SwarmletError or OSError as the status of the RPC."""
     async with reporting_errors(context):
         try:

@@ -37,7 +37,7 @@ REACHABILITY_SECONDS = 0.5
 
 log = structlog.get_logger(__name__)
 
-Channels = Callable[[str], grpc.aio.Channel]
+type Channels = Callable[[str], grpc.aio.Channel]
 """From an address to a channel that accepts any manager of the swarm."""
 
 

@@ -13,7 +13,7 @@ from swarmlet.util.plurals import first_few
 
 TASKS_LISTED_MAX = 10
 
-ReadLogs = Callable[[pb.LogSubscription], AbstractAsyncContextManager[AsyncIterator[pb.LogBatch]]]
+type ReadLogs = Callable[[pb.LogSubscription], AbstractAsyncContextManager[AsyncIterator[pb.LogBatch]]]
 
 
 @dataclass(eq=False)

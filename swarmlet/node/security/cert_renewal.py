@@ -41,7 +41,7 @@ from swarmlet.transport.grpc_streams import raise_if_cancelled
 if TYPE_CHECKING:
     from swarmlet.control.membership.certificates import CertificateAuthority
 
-SignOwn = Callable[[], Awaitable[Identity | None]]
+type SignOwn = Callable[[], Awaitable[Identity | None]]
 
 CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS_MIN = 0.2

@@ -26,7 +26,7 @@ from swarmlet.store.store import Store
 from swarmlet.store.verify import dangling_references, violations
 from swarmlet.util.plurals import counted
 
-Level = Literal["ok", "note", "error"]
+type Level = Literal["ok", "note", "error"]
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmlet import __version__
 from swarmlet.api.errors import FailedPrecondition
@@ -38,8 +38,6 @@ Journal and snapshot have formats of their own, and the state in them has a feat
 _SWARM_FILES = ("runtime.json", "leader-contact")
 _KEY_FILES = ("keys", "keys.tmp")
 _SWARM_DIRECTORIES = ("certificates", "raft", "raft.before", "raft.discarded", "worker")
-
-R = TypeVar("R")
 
 
 class StateDirInUse(FailedPrecondition):
@@ -223,7 +221,7 @@ class StateDir:
         os.close(self._lock)
 
 
-def _read_json(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
+def _read_json[R](path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
     """Reads and parses a JSON file; None if missing. Raises FailedPrecondition with `remedy` if damaged."""
     try:
         return parse(json.loads(path.read_text()))

@@ -14,7 +14,7 @@ TASKS_AT_A_TIME = 200
 DIFFERENCE_MIN = 2
 """A place is uneven beside another one if it has this many replicas more."""
 
-Place = tuple[str, ...]
+type Place = tuple[str, ...]
 
 _ANY_NODE = pb.Node()
 

@@ -10,7 +10,7 @@ from swarmlet.api.updatestate import UNFINISHED
 from swarmlet.rules.services.revision import is_held_back
 from swarmlet.rules.services.updates import last_good_spec, stored_templates
 
-Reference = tuple[str, str]
+type Reference = tuple[str, str]
 """A kind of object, with an object's id or a pushed image's name."""
 REMOVED = "removed"
 """The `replaced_by` of a secret or config that a user has removed while it was in use."""

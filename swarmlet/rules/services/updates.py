@@ -141,7 +141,7 @@ class FirstDeploymentPassed:
     """The pre_start steps of a new service have succeeded. Starting its first tasks is no update."""
 
 
-Event = (
+type Event = (
     SpecSubmitted
     | RollbackRequested
     | Promoted

@@ -32,9 +32,9 @@ from swarmlet.rules.tasks.stop_settings import grace_period_ns
 
 _OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
 
-Key = tuple[int, str]
+type Key = tuple[int, str]
 """The number of a replica, or the node of a global service's task."""
-Predicate = Callable[[pb.Task], bool]
+type Predicate = Callable[[pb.Task], bool]
 
 
 class Phase(Enum):

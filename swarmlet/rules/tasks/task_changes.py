@@ -17,7 +17,7 @@ from swarmlet.rules.services.revision import Revision, has_gates, is_rotation, r
 from swarmlet.rules.tasks.removal_order import IDLE, removal_order
 from swarmlet.rules.tasks.slot_tasks import Key, Phase, SlotTasks, group_slots, slot_of
 
-Slot = Key
+type Slot = Key
 
 
 @dataclass

@@ -22,7 +22,7 @@ NOT_READY = "is not ready: "
 OTHER_STARTS = "other tasks of its node to start"
 _BUSY_NODE = ("waits for the Docker Engine", f"waits for {OTHER_STARTS}")
 
-Stopping = Mapping[tuple[str, Key], pb.Task]
+type Stopping = Mapping[tuple[str, Key], pb.Task]
 """The tasks that are stopping, by service id and slot."""
 
 

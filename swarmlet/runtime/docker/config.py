@@ -23,7 +23,7 @@ SERVICE_NAME_LABEL: Final = "com.docker.swarm.service.name"
 TASK_ID_LABEL: Final = "com.docker.swarm.task.id"
 TASK_NAME_LABEL: Final = "com.docker.swarm.task.name"
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 def container_config(

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Seque
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from docker import APIClient
@@ -67,7 +67,6 @@ from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.runtime.task_files import TaskFile, has_files
 from swarmlet.util.task_set import first_of, run_to_completion
 
-T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 _OTHER_WRITER_POLL_SECONDS = 0.5
 _RESERVED_NAME_POLL_SECONDS = 0.5
@@ -103,7 +102,7 @@ class DockerController(Controller):
         with self._waiting_for("the Docker Engine to create its container"):
             await self._retry_if_pruned(self._prepare)
 
-    async def _retry_if_pruned(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_if_pruned[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Runs a step that precedes the program's start, with a new container if the first is unusable.
 
         To the engine, a container that has not started is unused, and so are its networks.
@@ -168,7 +167,7 @@ class DockerController(Controller):
                 async with self._start_permit():
                     await self._run_shielded(self._runtime.networks.connect(container.id, endpoints))
 
-    async def _query(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _query[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Retries an idempotent request about a container that may have started.
 
         Raises a permanent EngineRefused, unless that would end a task that was running before this daemon.
@@ -610,7 +609,7 @@ class DockerController(Controller):
                 await self._stopping.wait()
             raise TaskFailed("task: stopped before it was started")
 
-    async def _run_shielded(self, action: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded[T](self, action: Coroutine[Any, Any, T]) -> T:
         """Runs `action` to its end even if the caller is cancelled; stopping the task waits for it."""
         shielded = asyncio.create_task(action)
         self._shielded = shielded

@@ -36,8 +36,8 @@ START_ATTEMPTS_MAX: Final = 3
 _NETWORK_ERROR = re.compile(rf"{networks.ENGINE_DRIVER}|plugin|remote:|\bnetwork\b", re.IGNORECASE)
 """The engine's errors for a network or a driver that is missing, and for a driver's refusal ("remote")."""
 
-Json = Mapping[str, Any]
-Attached = Callable[[], Collection[tuple[str, str]]]
+type Json = Mapping[str, Any]
+type Attached = Callable[[], Collection[tuple[str, str]]]
 """Returns the network ids and IPv4 addresses at which the node's driver has tasks' containers."""
 
 _log = structlog.get_logger(__name__)

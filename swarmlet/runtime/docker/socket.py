@@ -18,7 +18,7 @@ SOCKET_LABEL: Final = "io.swarmlet.docker-socket"
 """A container label: "engine" gives the task the engine's socket, "swarm" is the default."""
 USUAL_PATHS: Final = (Path("/var/run/docker.sock"), Path("/run/docker.sock"))
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmlet import __version__
 from swarmlet.api import pb
@@ -67,8 +67,6 @@ from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_
 from swarmlet.runtime.procfs import OWN_NAMESPACE
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet, first_of, run_to_completion
-
-T = TypeVar("T")
 
 _THREADS = 4
 _LOG_NOTE_SECONDS = 1.0
@@ -305,7 +303,7 @@ class ProcessRuntime:
         await self.in_thread(remove)
         self._programs.pop(task_id, None)
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self.executor, function)
 
     async def _note_logs(self) -> None:

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
@@ -32,10 +32,8 @@ LOST = "the connection to the daemon was lost"
 _READ_BYTES = 256 * 1024
 _IDLE_CONNECTIONS_MAX = 2
 
-Q = TypeVar("Q")
-A = TypeVar("A")
-Serialize = Callable[[Q], bytes]
-Deserialize = Callable[[bytes], A]
+type Serialize[Q] = Callable[[Q], bytes]
+type Deserialize[A] = Callable[[bytes], A]
 
 
 class StatusCode(enum.Enum):
@@ -146,7 +144,7 @@ class BlockingChannel:
             else:
                 connection.close()
 
-    def unary_unary(
+    def unary_unary[Q, A](
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., A]:
         def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> A:
@@ -166,7 +164,7 @@ class BlockingChannel:
 
         return call
 
-    def unary_stream(
+    def unary_stream[Q, A](
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., StreamCall[A]]:
         def call(request: Q, *, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[A]:
@@ -176,7 +174,7 @@ class BlockingChannel:
 
         return call
 
-    def stream_unary(
+    def stream_unary[Q, A](
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., A]:
         def call(requests: Iterable[Q], *, timeout: float | None = None, metadata: Metadata = ()) -> A:
@@ -189,7 +187,7 @@ class BlockingChannel:
 
         return call
 
-    def stream_stream(
+    def stream_stream[Q, A](
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., StreamCall[A]]:
         def call(requests: Iterable[Q], *, metadata: Metadata = ()) -> StreamCall[A]:
@@ -228,7 +226,7 @@ class Stub:
         return called
 
 
-class StreamCall(Generic[A]):
+class StreamCall[A]:
     """The responses of a call. `cancel` ends it, also from another thread."""
 
     def __init__(self, connection: Connection, deserialize: Deserialize[A]) -> None:

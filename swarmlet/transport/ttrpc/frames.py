@@ -24,7 +24,7 @@ FRAME_BYTES_MAX = MESSAGE_BYTES_MAX + 64 * 1024
 _HEADER = struct.Struct(">IIBB")
 DEADLINE = "Deadline Exceeded"
 
-Metadata = Sequence[tuple[str, str]]
+type Metadata = Sequence[tuple[str, str]]
 
 
 class Frame(NamedTuple):

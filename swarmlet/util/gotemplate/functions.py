@@ -14,7 +14,7 @@ from urllib.parse import quote_plus
 
 from swarmlet.util.quantities import format_duration
 
-Functions = Mapping[str, Callable[..., Any]]
+type Functions = Mapping[str, Callable[..., Any]]
 
 _VERB = re.compile(r"%(?P<form>[-+0]*\d{0,3}(?:\.\d{1,2})?)(?P<verb>[svdtqfx%])")
 

@@ -122,8 +122,8 @@ class _Budget:
             raise TemplateError(f"produces more than {self.work_max} characters in loops and functions")
 
 
-Node = Callable[[_Scope], str]
-Expression = Callable[[_Scope], Any]
+type Node = Callable[[_Scope], str]
+type Expression = Callable[[_Scope], Any]
 
 
 @dataclass

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.skipif(
     shutil.which("prometheus") is None, reason="needs prometheus and promtool (Debian's package prometheus)"
 )
 
-Ask = Callable[..., Any]
+type Ask = Callable[..., Any]
 
 
 def test_a_real_prometheus_shows_every_metric_and_reflects_failures(daemons: Daemons) -> None:

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import closing
 from ipaddress import IPv4Interface
-from typing import TypeVar
 
 import pytest
 import uvloop
@@ -41,7 +40,6 @@ pytestmark = [
 
 PORT, UNPUBLISHED = 8080, 9000
 TARGETS = [TargetPort("tcp", TARGET), TargetPort("udp", TARGET)]
-T = TypeVar("T")
 both_protocols = pytest.mark.parametrize("protocol", [TCP, UDP], ids=["tcp", "udp"])
 
 
@@ -63,7 +61,7 @@ class Daemon:
         namespaces.enter(self.node.host.namespace.path)
         self._loop.run_forever()
 
-    def run(self, work: Coroutine[object, object, T]) -> T:
+    def run[T](self, work: Coroutine[object, object, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def close(self) -> None:

@@ -3,7 +3,6 @@
 from collections.abc import Hashable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv4Interface
-from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -22,9 +21,7 @@ pytestmark = [
     pytest.mark.skipif(not can_make_namespaces(), reason="network namespaces need root"),
 ]
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
-Key = tuple[str, int]
+type Key = tuple[str, int]
 ADDRESSES = st.integers(1, 0xFFFFFFFE).map(IPv4Address)
 TARGETS = st.lists(st.tuples(ADDRESSES, st.integers(1, 65535)), max_size=5, unique=True).map(tuple)
 FORWARDS = st.builds(
@@ -58,7 +55,9 @@ def by_port(*forwards: Forward) -> dict[Key, Forward]:
     return {(each.protocol, each.number): each for each in forwards}
 
 
-def differences(host: Host, table: RuleTable[K, V], rules: str, desired: Mapping[K, V]) -> int:
+def differences[K: Hashable, V](
+    host: Host, table: RuleTable[K, V], rules: str, desired: Mapping[K, V]
+) -> int:
     """Writes, and says in how many places the kernel has something else afterwards."""
     commands = rules.replace(f" ip {nftables.TABLE} ", f" ip {table.name} ")
     host.run(lambda: table.write(commands, desired))

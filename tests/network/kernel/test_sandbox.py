@@ -9,7 +9,6 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from dnslib import DNSRecord
@@ -36,8 +35,6 @@ NAME = f"swt{os.getpid()}-box"
 PLUG = f"swt{os.getpid() % 100_000}"
 CLIENT_PORT = 40_000
 GONE_TIMEOUT_SECONDS = 30.0
-
-T = TypeVar("T")
 
 
 @pytest.fixture
@@ -68,7 +65,7 @@ def a_sandbox(path: Path, make_balancer: Callable[[], Balancer] = NftablesBalanc
     )
 
 
-def within(path: Path, work: Callable[[], T]) -> T:
+def within[T](path: Path, work: Callable[[], T]) -> T:
     """Blocking. In a thread of its own: the namespace's may be busy with what is tested."""
     namespace = Namespace(path)
     try:

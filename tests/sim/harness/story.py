@@ -4,7 +4,7 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -13,13 +13,12 @@ from swarmlet.manager.dispatcher import liveness
 from tests.sim.harness.scenario import cluster
 from tests.sim.harness.world.clock import run_virtually
 
-R = TypeVar("R")
-Setting = Callable[..., AbstractAsyncContextManager[Any]]
+type Setting = Callable[..., AbstractAsyncContextManager[Any]]
 """Makes the swarm, yields the story's argument, and makes the final checks.
 
 It is called with the test's name, a temporary directory, and options.
 """
-Story = Callable[[Any], Awaitable[None]]
+type Story = Callable[[Any], Awaitable[None]]
 
 
 def story(
@@ -49,7 +48,7 @@ def story(
     return decorate
 
 
-def run_story(main: Callable[[], Coroutine[Any, Any, R]]) -> R:
+def run_story[R](main: Callable[[], Coroutine[Any, Any, R]]) -> R:
     """Runs `main` in virtual time, in which the leader looks less often whether it has stood still.
 
     Those polls were a quarter of all events. Random schedules, which freeze leaders at any moment, keep them.

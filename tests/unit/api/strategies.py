@@ -1,6 +1,6 @@
 """Random messages of any type, drawn along their descriptors."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -8,8 +8,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from hypothesis import strategies as st
 
 from swarmlet.api import pb
-
-M = TypeVar("M", bound=Message)
 
 _TEXT = st.text(max_size=8)
 _SCALARS: dict[int, st.SearchStrategy[Any]] = {
@@ -32,12 +30,12 @@ _TIMES = st.builds(
 )
 
 
-def messages(message_type: type[M]) -> st.SearchStrategy[M]:
+def messages[M: Message](message_type: type[M]) -> st.SearchStrategy[M]:
     """Messages with any of the fields that are part of Docker's JSON."""
     return st.composite(_draw_message)(message_type)
 
 
-def _draw_message(draw: st.DrawFn, message_type: type[M]) -> M:
+def _draw_message[M: Message](draw: st.DrawFn, message_type: type[M]) -> M:
     message = message_type()
     _fill(draw, message)
     return message
@@ -69,7 +67,7 @@ def _scalars(field: Any) -> st.SearchStrategy[Any]:
     return _SCALARS[field.type]
 
 
-def without_empty_always(message: M) -> M:
+def without_empty_always[M: Message](message: M) -> M:
     """Returns a copy without empty `always` messages, whose JSON equals that of absent ones."""
     copy = type(message)()
     copy.CopyFrom(message)

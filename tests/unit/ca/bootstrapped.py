@@ -18,7 +18,7 @@ TOKEN = tokens.generate(CLUSTER.root.digest(), random.Random(1))
 MANAGER_TOKEN = tokens.generate(CLUSTER.root.digest(), random.Random(2))
 SECRET = TOKEN.rpartition("-")[2]
 
-Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificateResponse]]
+type Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificateResponse]]
 
 
 class Issuer:

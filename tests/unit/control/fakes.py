@@ -21,7 +21,7 @@ from swarmlet.manager.preview import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.node.manager.extensions import FullControl
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.tables import StoredObject, T
+from swarmlet.store.tables import StoredObject
 from tests.builders import NOW, an_id, make_store
 
 
@@ -210,12 +210,12 @@ async def created(fixture: ControlFixture, spec: pb.ServiceSpec, operation_id: s
     return service
 
 
-async def drop_one(fixture: ControlFixture, kind: type[T], object_id: str) -> None:
+async def drop_one[T: StoredObject](fixture: ControlFixture, kind: type[T], object_id: str) -> None:
     """Deletes an object directly from the fixture's store, without the control API's checks."""
     await drop(fixture.store, kind, object_id)
 
 
-async def drop(store: Store, kind: type[T], object_id: str) -> None:
+async def drop[T: StoredObject](store: Store, kind: type[T], object_id: str) -> None:
     def change(transaction: Transaction) -> None:
         transaction.delete(kind, object_id)
 

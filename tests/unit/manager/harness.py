@@ -13,7 +13,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import combinations
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from swarmlet.api import networks, pb
 from swarmlet.api.jobs import begin_run
@@ -26,16 +26,15 @@ from swarmlet.node.manager.extensions import CONTROLLERS
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.services import updates
 from swarmlet.store.store import Transaction
-from swarmlet.store.tables import StoredObject, T, slot_key
+from swarmlet.store.tables import StoredObject, slot_key
 from swarmlet.store.updates import after_event
 from swarmlet.store.watch import WatchOverflow
 from tests.builders import NOW, a_cluster, make_store
 
-R = TypeVar("R")
 ROUNDS_MAX = 2000
 
 
-def now_or_never(coroutine: Coroutine[Any, Any, R]) -> R:
+def now_or_never[R](coroutine: Coroutine[Any, Any, R]) -> R:
     """Runs a coroutine without an event loop and returns its result. Fails if it suspends."""
     try:
         coroutine.send(None)
@@ -138,7 +137,7 @@ class Cluster:
         now_or_never(self.store.update(change))
         self._committed()
 
-    def add(self, value: T) -> None:
+    def add[T: StoredObject](self, value: T) -> None:
         self.commit(lambda tx: tx.create(value))
 
     def update_service(

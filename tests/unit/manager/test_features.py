@@ -38,7 +38,7 @@ def raised(store: Store, known: int) -> int:
 def test_the_feature_level_is_the_highest_that_all_managers_support(
     levels: tuple[int, ...], known: int, wanted: int
 ) -> None:
-    managers = map(a_manager, NAMES, levels)
+    managers = map(a_manager, NAMES, levels, strict=True)
     store = make_store(a_cluster(feature_level=1), a_node("worker"), *managers, feature_level=known)
 
     assert raised(store, known) == wanted

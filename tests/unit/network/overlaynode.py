@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -25,8 +25,6 @@ from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, BalancerFailed
 from swarmlet.network.watch import NamespaceWatch, Scope
 from tests.unit.network.endpoints import make_endpoint, make_network, make_service
-
-T = TypeVar("T")
 
 ADDRESS = IPv4Interface("10.0.1.9/24")
 OPTIONS = {networks.ENGINE_TASK_OPTION: "t1"}
@@ -230,7 +228,7 @@ class Container(Sandbox):
         self._namespace = self  # type: ignore[assignment]
         self._balancer = self  # type: ignore[assignment]
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return await asyncio.to_thread(work)
 
     def _sync(self, balancer: object, desired: object, *, verify: bool) -> Mapping[str, int]:

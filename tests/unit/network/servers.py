@@ -12,7 +12,7 @@ from swarmlet.network.table import EndpointTable
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 15.0
 
-Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+type Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class Server:

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-Answer = tuple[int, dict[str, str], bytes]
+type Answer = tuple[int, dict[str, str], bytes]
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from swarmlet.runtime import procfs
 from swarmlet.runtime.process.runtime import ProcessController, ProcessRuntime
 from tests.unit.runtime.builders import RESOURCES, no_progress
 
-Daemon = Callable[[], ProcessRuntime]
+type Daemon = Callable[[], ProcessRuntime]
 
 
 async def started(runtime: ProcessRuntime, task: pb.Task) -> ProcessController:

@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-Document = dict[str, Any]
+type Document = dict[str, Any]
 
 
 def edit(document: Document, salts: dict[str, bytes], rng: random.Random) -> str:

@@ -68,9 +68,9 @@ class Thing:
         )
 
 
-Key = tuple[type[StoredObject], str]
-State = dict[Key, Thing]
-Step = tuple[str, Thing]
+type Key = tuple[type[StoredObject], str]
+type State = dict[Key, Thing]
+type Step = tuple[str, Thing]
 
 things = st.builds(
     Thing,

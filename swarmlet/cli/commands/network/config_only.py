@@ -1,15 +1,13 @@
 """Configuration-only networks in commands: they belong to the node's engine, not to the swarm."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from swarmlet.client import pb
 from swarmlet.client.errors import DaemonError
 
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
-
-T = TypeVar("T")
 
 
 def create_config_network(client: Client, spec: pb.NetworkSpec) -> pb.CreateNetworkResponse:
@@ -36,7 +34,7 @@ def config_networks(client: Client, filters: Sequence[pb.Filter] = ()) -> Sequen
         return ()
 
 
-def or_config_network(
+def or_config_network[T](
     client: Client, reference: str, of_swarm: Callable[[], T], of_node: Callable[[pb.Network], T]
 ) -> T:
     """Returns `of_swarm()`, or falls back to `of_node` with the config-only network that `reference` names.

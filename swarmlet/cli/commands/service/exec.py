@@ -30,7 +30,7 @@ _CHUNK_BYTES = 32 << 10
 _DETACH_KEYS = b"\x10\x11"
 """Ctrl-P Ctrl-Q, as in Docker."""
 
-Request = pb.ExecRequest | pb.RunTaskRequest
+type Request = pb.ExecRequest | pb.RunTaskRequest
 
 
 FLAGS = together(

@@ -29,7 +29,7 @@ from swarmlet.cli.values import (
 )
 from swarmlet.cli.wait.timeout import WAIT_TIMEOUT_HELP, parse_wait_timeout
 
-Decorated = Callable[..., Any]
+type Decorated = Callable[..., Any]
 
 
 def parse_words(text: str) -> list[str]:

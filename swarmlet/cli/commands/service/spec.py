@@ -22,7 +22,7 @@ from swarmlet.util.textfile import decode, read_small_file
 
 AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"
 
-Flags = Mapping[str, Any]
+type Flags = Mapping[str, Any]
 
 # These map a flag's name to the field that takes its value unchanged.
 _HEALTH = {

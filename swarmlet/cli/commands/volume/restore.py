@@ -25,7 +25,7 @@ from swarmlet.util.quantities import parse_moment
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
 
-    Responses = Generator[pb.RestoreVolumeResponse]
+type Responses = Generator[pb.RestoreVolumeResponse]
 
 POLL_SECONDS = 0.25
 SETTLE_SECONDS = 1.0

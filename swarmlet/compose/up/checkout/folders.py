@@ -16,8 +16,8 @@ _BACKUP_PASSPHRASE = re.compile(rb"^SWARMLET_BACKUP_PASSPHRASE=.", re.MULTILINE)
 _PRIVATE_KEY = re.compile(rb"^-----BEGIN [A-Z ]*PRIVATE KEY-----", re.MULTILINE)
 _EMPTY_FOLDER = os.stat_result((stat.S_IFDIR | 0o755, *[0] * 9))
 
-Entry = tuple[Path, os.stat_result]
-Withholds = Callable[[Path, os.stat_result], bool]
+type Entry = tuple[Path, os.stat_result]
+type Withholds = Callable[[Path, os.stat_result], bool]
 """Whether a file, or the content of a folder, is left out."""
 
 

@@ -7,7 +7,7 @@ import posixpath
 import re
 from collections.abc import Hashable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmlet.compose import host_settings, schema
 from swarmlet.compose.build_section import BUILD
@@ -42,8 +42,6 @@ from swarmlet.compose.syntax import (
 )
 from swarmlet.compose.yaml_loader import BROKEN
 
-R = TypeVar("R", bound=Record)
-
 
 class _Unchecked(FieldType):
     """The field type of an unsupported key, which accepts any value."""
@@ -67,7 +65,7 @@ class _Pools(Items):
         return [self.item.extend(pools_by_subnet.get(pool.get("subnet"), {}), pool) for pool in override]
 
 
-def _extended_record(record: R, **fields: FieldType) -> R:
+def _extended_record[R: Record](record: R, **fields: FieldType) -> R:
     """Copies the record with added or replaced `fields`, and accepts its unused keys without validation."""
     unchecked_fields = dict.fromkeys(record.unused, _Unchecked())
     return replace(record, fields={**unchecked_fields, **record.fields, **fields}, unused=())

@@ -17,7 +17,7 @@ from swarmlet.compose.up.ownership.proposal import as_yaml, scalar
 from swarmlet.compose.yaml_loader import ComposeError, parse
 from swarmlet.util.textfile import decode
 
-Lists = Mapping[str, Sequence[str]]
+type Lists = Mapping[str, Sequence[str]]
 _LINE_END = re.compile(r"\r\n|\n|\r")
 
 

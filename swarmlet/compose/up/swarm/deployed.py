@@ -16,7 +16,7 @@ SOURCE_LABEL = "io.swarmlet.compose.source"
 MODIFIED_LABEL = "io.swarmlet.compose.modified"
 """On the configs of a single file: its modification time, like MODIFIED_HEADER in an archive."""
 
-_Parts = Sequence[pb.ConfigReference]
+type _Parts = Sequence[pb.ConfigReference]
 """The configs of one mount."""
 
 

@@ -53,7 +53,7 @@ LOST_AT_A_TIME = 50
 HEARTBEAT = pb.AgentMessage(heartbeat=pb.Heartbeat()).SerializeToString()
 _APPLIED_TAG = pb.AgentMessage(applied=pb.AssignmentsApplied()).SerializeToString()[:1]
 
-_Connect = Callable[[], Coroutine[Any, Any, "_Link | None"]]
+type _Connect = Callable[[], Coroutine[Any, Any, "_Link | None"]]
 
 log = structlog.get_logger(__name__)
 

@@ -18,7 +18,7 @@ from yarl import URL
 from swarmlet.api.errors import FailedPrecondition, Unavailable, innermost
 from swarmlet.runtime.engine_address import socket_path
 
-Version = tuple[int, int]
+type Version = tuple[int, int]
 
 API_VERSION_MIN: Final[Version] = (1, 41)
 """The oldest version with all that this code needs: Docker Engine 20.10."""

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Concatenate, Final, ParamSpec
+from typing import Any, Concatenate, Final
 from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
@@ -58,9 +58,8 @@ _RETURN_TIMEOUT_SECONDS = 5.0
 _REASON_BYTES_MAX = 4096
 _IMAGES_MAX = 64
 
-Json = Mapping[str, Any]
-P = ParamSpec("P")
-Method = Callable[Concatenate[APIClient, P], Any]
+type Json = Mapping[str, Any]
+type Method[**P] = Callable[Concatenate[APIClient, P], Any]
 """A method of the `docker` client, such as `APIClient.start`, or a function that takes the client."""
 _log = structlog.get_logger(__name__)
 
@@ -111,34 +110,34 @@ class Engine:
         self._is_lost = False
         """Whether the stream of events has ended, and no new one has begun."""
 
-    async def call(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+    async def call[**P](self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """Runs a method of the `docker` client in a thread, and returns its result.
 
         For example: `await engine.call(APIClient.create_volume, name)`.
         """
         return await self._run(self._calls, CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
 
-    async def call_long(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+    async def call_long[**P](self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """Runs a client method that may take minutes, in a separate pool so that it delays no short call."""
         return await self._run(
             self._long_calls, LONG_CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options)
         )
 
-    async def call_unpooled(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+    async def call_unpooled[**P](self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """Runs a client method that may hang on a task's volume or log server, in a thread of its own.
 
         Hung calls would fill any pool. A task makes one at a time, so the node's tasks bound the threads.
         """
         return await self._run_unpooled(LONG_CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
 
-    async def call_on_container(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+    async def call_on_container[**P](self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """Runs a short client method that acts on one container, in a thread of its own.
 
         It hangs while the container is locked, and a SIGKILL until the container has ended.
         """
         return await self._run_unpooled(CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
 
-    async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
+    async def call_unless_done[**P](self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
         """Runs a slow client method, ignoring 404 (the object is gone) and 409 (already in progress)."""
         try:
             await self.call_unpooled(method, *args, **options)

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import structlog
 
@@ -13,11 +12,10 @@ RETRY_SECONDS = 0.2
 RETRY_SECONDS_MAX = 5.0
 SERVER_ERROR_DELAYS_SECONDS = (0.2, 1.0)
 
-T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
 
-async def until_answered(request: Callable[[], Awaitable[T]]) -> T:
+async def until_answered[T](request: Callable[[], Awaitable[T]]) -> T:
     """Returns the request's result, however long the engine is unavailable. Raises EngineRefused."""
     backoff = Backoff(RETRY_SECONDS, RETRY_SECONDS_MAX)
     while True:
@@ -30,7 +28,7 @@ async def until_answered(request: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(backoff.next_seconds())
 
 
-async def retry_server_errors(request: Callable[[], Awaitable[T]]) -> T:
+async def retry_server_errors[T](request: Callable[[], Awaitable[T]]) -> T:
     """Returns the request's result. A status of 5xx is raised only if it persists over some attempts."""
     for seconds in SERVER_ERROR_DELAYS_SECONDS:
         try:

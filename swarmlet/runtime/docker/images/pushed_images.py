@@ -153,7 +153,9 @@ class PushedImages:
                 image = await self._engine.call(APIClient.inspect_image, image_id)
                 layers[image_id] = image["RootFS"].get("Layers") or []
         self._layers = layers
-        shared = (takewhile(bool, map(str.__eq__, diff_ids, other)) for other in layers.values())
+        shared = (
+            takewhile(bool, map(str.__eq__, diff_ids, other, strict=False)) for other in layers.values()
+        )
         return max(map(sum, shared), default=0)
 
     async def _receive(self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]) -> None:

@@ -31,7 +31,7 @@ from swarmlet.util.locks import Locks
 NETWORK_LABEL: Final = networks.ENGINE_NETWORK_LABEL
 _SHORT_ID: Final = 8
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 _log = structlog.get_logger(__name__)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
-State = tuple[str, str] | None
+type State = tuple[str, str] | None
 """The value with which the register was created, and its current value; None if it does not exist."""
 
 TRIED_MAX = 300_000

@@ -8,7 +8,7 @@ from swarmlet.store.store import Store
 from swarmlet.store.tables import slot_key
 from tests.sim.harness.world.cluster_hosts import Host
 
-_Revision = tuple[str, int, tuple[str, ...]]
+type _Revision = tuple[str, int, tuple[str, ...]]
 
 
 class RolloutChecker:

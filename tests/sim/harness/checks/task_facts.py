@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from swarmlet.api import pb
 
-Slot = tuple[str, int, str]
+type Slot = tuple[str, int, str]
 
 
 def slot_of(task: pb.Task) -> Slot:

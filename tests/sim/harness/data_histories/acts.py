@@ -31,8 +31,8 @@ METHODS = {
     "off": "--backup-cron off",
 }
 
-Options = Callable[[Model], list[dict[str, Any]]]
-Perform = Callable[..., Awaitable[None]]
+type Options = Callable[[Model], list[dict[str, Any]]]
+type Perform = Callable[..., Awaitable[None]]
 
 
 class Act(NamedTuple):

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from datetime import datetime
 
-Rows = dict[str, bytes]
+type Rows = dict[str, bytes]
 """The rows of some volumes, by the volume's name."""
 
 LAYOUTS = {

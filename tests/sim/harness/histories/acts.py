@@ -43,8 +43,8 @@ EXTRAS = (
 """What the first deployment may have, beside the traits of `web`."""
 QUALITIES = (GOOD, GOOD, GOOD, *BAD)
 
-Perform = Callable[..., Awaitable[None]]
-Values = Iterable[Any] | Callable[[HistoryOperator], Iterable[Any]]
+type Perform = Callable[..., Awaitable[None]]
+type Values = Iterable[Any] | Callable[[HistoryOperator], Iterable[Any]]
 
 
 @dataclass(frozen=True)

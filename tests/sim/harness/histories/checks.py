@@ -24,8 +24,8 @@ DAEMON_SECONDS = 30
 """How long a command waits for its daemon without `--timeout`."""
 START_SECONDS = 2
 """Longer than a command takes to read the tasks, and a failing container to start."""
-Verdicts = Iterator[tuple[bool, str]]
-Check = Callable[[Record], Verdicts]
+type Verdicts = Iterator[tuple[bool, str]]
+type Check = Callable[[Record], Verdicts]
 CHECKS: list[Check] = []
 AWAITED: list[Check] = []
 """The checks that may take some time to hold. An act is over when they do."""

@@ -13,7 +13,7 @@ from tests.sim.harness.world.lookups import Resolver
 POLL_SECONDS = 1.0
 PROPAGATION_SECONDS = 1.5
 """How long the nodes may take to hear of a container. The leader delays changes by 1 s if a node lags."""
-Judge = Callable[[str, bool, str], None]
+type Judge = Callable[[str, bool, str], None]
 """Takes the name of a check, whether it holds, and the details."""
 LEADS_TO_REPLICA, STAYS_IN_STACK = NAME_CHECKS = ("name_leads_to_a_ready_replica", "name_stays_in_its_stack")
 

@@ -13,12 +13,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import ModuleType, SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.simulated import Signal
-
-R = TypeVar("R")
 
 HANG_SECONDS = 60.0
 """Real time after which a thread is taken to be blocked in something that is not simulated."""
@@ -30,7 +28,7 @@ class _Exited(BaseException):
     """Ends the threads that are left when their program's main thread has ended."""
 
 
-async def run_blocking(main: Callable[[], R]) -> R:
+async def run_blocking[R](main: Callable[[], R]) -> R:
     """Returns what `main` returns. Raises what it raises, or what one of its other threads has raised."""
     program = _Program()
     try:
@@ -45,7 +43,7 @@ async def run_blocking(main: Callable[[], R]) -> R:
     return result
 
 
-def block_on(work: Callable[[], Awaitable[R]]) -> R:
+def block_on[R](work: Callable[[], Awaitable[R]]) -> R:
     """Blocks the calling thread of a program until `work` has ended on the process's loop."""
     result: R = _current.thread.block_on(work)
     return result

@@ -38,7 +38,7 @@ _SETTINGS: dict[str, list[Any]] = {
 }
 """Of `shop.StackFiles`, with the values that they may get."""
 
-Command = tuple[str, dict[str, Any]]
+type Command = tuple[str, dict[str, Any]]
 
 
 def operator_schedule(seed: int) -> Schedule:

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.store.tables import Tables
 from tests.sim.harness.world.cluster_world import ClusterWorld
 
-Edit = Callable[[Tables, Any], object]
+type Edit = Callable[[Tables, Any], object]
 """Changes a spec in place."""
 
 

@@ -40,7 +40,7 @@ TIMEOUT_SECONDS = 30.0
 DONE = "done"
 
 
-Order = Sequence[Sequence[str]]
+type Order = Sequence[Sequence[str]]
 """Commands, in groups. The controllers work only after each group."""
 
 

@@ -5,12 +5,10 @@ import heapq
 import itertools
 from asyncio import base_events
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from swarmlet.raft.state import EngineState
-
-R = TypeVar("R")
 
 STEP_SECONDS = 1e-6
 
@@ -144,7 +142,7 @@ class VirtualLoop(LeanLoop):
         self._now += seconds + STEP_SECONDS
 
 
-def run_virtually(main: Callable[[], Coroutine[Any, Any, R]]) -> R:
+def run_virtually[R](main: Callable[[], Coroutine[Any, Any, R]]) -> R:
     """Runs `main` on a loop of its own, with every raft engine of the process on its clock."""
     loop = VirtualLoop()
     try:

@@ -244,7 +244,7 @@ class Ended:
     error: SwarmletError | None
 
 
-Handler = Callable[[Any], Awaitable[Any]]
+type Handler = Callable[[Any], Awaitable[Any]]
 
 
 async def call(

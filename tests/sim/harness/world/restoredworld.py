@@ -16,7 +16,7 @@ from tests.sim.harness.world.cluster_hosts import SimManager
 from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.disks import Disk, DiskSnapshots
 
-Backup = tuple[pb.BackupHeader, bytes]
+type Backup = tuple[pb.BackupHeader, bytes]
 
 
 async def back_up(world: ClusterWorld, manager: SimManager) -> Backup:

@@ -2,11 +2,9 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmlet.raft.worker import Worker
-
-R = TypeVar("R")
 
 
 class SimulatedThread(Worker):
@@ -14,7 +12,7 @@ class SimulatedThread(Worker):
         self._in_thread = in_thread
         self._tasks: set[asyncio.Future[Any]] = set()
 
-    async def run(self, call: Callable[[], R]) -> R:
+    async def run[R](self, call: Callable[[], R]) -> R:
         done: R = await self._in_thread(call)
         return done
 

@@ -11,7 +11,7 @@ from swarmlet.api.errors import Unavailable
 from tests.sim.harness.world.network import End, Network, wait_for_connect
 from tests.sim.harness.world.processes import Process
 
-Accept = Callable[[str], asyncio.Protocol]
+type Accept = Callable[[str], asyncio.Protocol]
 """Gives the protocol for a connection from a host."""
 
 

@@ -16,7 +16,7 @@ from tests.sim.harness.raft.scripted import Group, led_by_a, scripted
 from tests.sim.harness.world.clock import run_virtually
 from tests.sim.harness.world.disks import Disk
 
-Scenario = Callable[[], list[str]]
+type Scenario = Callable[[], list[str]]
 REMOVE, RESET = pb.MembershipChange.REMOVE, pb.MembershipChange.RESET
 
 

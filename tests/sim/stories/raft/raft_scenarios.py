@@ -14,7 +14,7 @@ from tests.sim.harness.raft.raft_world import World
 from tests.sim.harness.raft.scripted import Group, led_by_a, scripted
 from tests.sim.harness.world.clock import run_virtually
 
-Scenario = Callable[[], list[str]]
+type Scenario = Callable[[], list[str]]
 ADD, REMOVE = pb.MembershipChange.ADD, pb.MembershipChange.REMOVE
 
 

@@ -23,7 +23,7 @@ from swarmlet.api.errors import (
     UnknownOutcome,
 )
 from swarmlet.api.v1 import control_pb2, control_pb2_grpc
-from swarmlet.control.interface import OPERATIONS, A, ControlInterface, Handling, Operation, Q
+from swarmlet.control.interface import OPERATIONS, ControlInterface, Handling, Operation
 from swarmlet.control.serving.grpc import INTERNAL_ERROR, ConnectionLost, call, duplex, stream
 from swarmlet.control.serving.not_manager import (
     LOCKED,
@@ -50,7 +50,7 @@ class Failing(ControlInterface):
     def __init__(self, error: Exception) -> None:
         self._error = error
 
-    def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+    def _handler[Q, A](self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         def fail(_: Q) -> A:
             raise self._error
 

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.control.streams import events as events_module
 from swarmlet.store.store import Transaction
-from swarmlet.store.tables import T
+from swarmlet.store.tables import StoredObject
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
 from tests.unit.control.fakes import ControlFixture, a_spec, created, drop_one, make_fixture
 from tests.unit.control.streams.event_history import history
@@ -22,7 +22,7 @@ def shown(event: pb.Event) -> str:
     return f"{event.type} {event.action} {event.actor_id} {attributes}"
 
 
-async def change(fixture: ControlFixture, value: T) -> None:
+async def change[T: StoredObject](fixture: ControlFixture, value: T) -> None:
     await fixture.store.update(lambda transaction: transaction.update(value))
 
 

@@ -4,7 +4,7 @@ from copy import deepcopy
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.store.tables import T
+from swarmlet.store.tables import StoredObject
 from tests.unit.manager.plans.volumes import volume
 
 OUTDATED: dict[str, Any] = {"spec": {"container_spec": {"image": "image:0"}}}
@@ -13,7 +13,7 @@ NEVER_RESTARTED = pb.TaskSpec(restart_policy=pb.RestartPolicy(condition=pb.RESTA
 WITH_VOLUME = pb.TaskSpec(container_spec={"mounts": [volume("data", "/d")]})
 
 
-def merged(value: T, **fields: Any) -> T:
+def merged[T: StoredObject](value: T, **fields: Any) -> T:
     """A copy with these fields merged into it."""
     copy = deepcopy(value)
     copy.MergeFrom(type(value)(**fields))

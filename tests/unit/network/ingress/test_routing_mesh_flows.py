@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
-from typing import TypeVar
 from unittest.mock import MagicMock
 
 import pytest
@@ -16,8 +15,6 @@ from tests.unit.network.conntrack import Conntrack, Flow
 HOST, PLACE, RESOLVER = "127.0.0.1", "169.254.74.2", "198.51.100.53"
 TASK, OTHER = (IPv4Address("10.255.0.6"), 53), (IPv4Address("10.255.0.7"), 53)
 NETWORK = IngressNetwork("ingress", IPv4Interface("10.255.0.2/16"))
-
-T = TypeVar("T")
 
 
 class Node:
@@ -34,7 +31,7 @@ class Node:
             def __init__(self, path: Path) -> None:
                 self._conntrack = node.inside if path.name.endswith("-ingress") else node.host
 
-            async def run(self, work: Callable[[], T]) -> T:
+            async def run[T](self, work: Callable[[], T]) -> T:
                 self._conntrack.install(monkeypatch, directory)
                 return work()
 

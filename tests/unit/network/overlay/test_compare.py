@@ -25,7 +25,7 @@ pytestmark = pytest.mark.integration
 LINK = 3
 _DST, _MAC = 1, 2
 
-Table = dict[bytes, list[bytes]]
+type Table = dict[bytes, list[bytes]]
 """MAC -> VTEPs, or address -> MACs."""
 
 few = some.integers(1, 5)

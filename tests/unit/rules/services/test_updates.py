@@ -436,7 +436,7 @@ def test_changing_the_canaries_changes_only_the_status_of_a_held_update(state):
     assert service.update_status.message == "at some step"
 
 
-@pytest.mark.parametrize("event", [*get_args(updates.Event), Rollback])
+@pytest.mark.parametrize("event", [*get_args(updates.Event.__value__), Rollback])
 def test_update_events_are_immutable(event):
     sent = event(*[None] * len(event.__match_args__))
 

@@ -12,7 +12,7 @@ from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, en
 from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments
 from swarmlet.manager.dispatcher.assignments.node_addresses import address_part
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.tables import T
+from swarmlet.store.tables import StoredObject
 from tests.builders import a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import (
     FakeAgent,
@@ -33,7 +33,7 @@ async def _settle() -> None:
     await asyncio.sleep(0.1)
 
 
-async def _change(store: Store, found: T, change: Callable[[T], object]) -> None:
+async def _change[T: StoredObject](store: Store, found: T, change: Callable[[T], object]) -> None:
     def edit(transaction: Transaction) -> None:
         changed = type(found)()
         current = transaction.get(type(found), found.id)

@@ -27,8 +27,8 @@ EXAMPLES = RULES.with_name("alerts.test.yml")
 MINUTES = 30
 """For longer than any rule waits."""
 
-Objects = tuple[StoredObject, ...]
-Told = dict[Metric, float]
+type Objects = tuple[StoredObject, ...]
+type Told = dict[Metric, float]
 
 WELL: Told = {
     c.RAFT_LEADS: True,
