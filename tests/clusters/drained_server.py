@@ -22,7 +22,7 @@ BACKLOG = 1024
 class Answering(asyncio.Protocol):
     is_stopping = False
 
-    def __init__(self, connections: set[Answering], none_left: asyncio.Event) -> None:
+    def __init__(self, connections: "set[Answering]", none_left: asyncio.Event) -> None:
         self.connections, self.none_left = connections, none_left
         self.received = b""
 

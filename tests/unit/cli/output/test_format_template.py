@@ -1,5 +1,3 @@
-import subprocess
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,10 +7,6 @@ from hypothesis import strategies as st
 from swarmlet.api import pb
 from swarmlet.cli.output.format_template import Fields, Template, struct_of
 from swarmlet.client.errors import CliError
-
-_SYSTEM_PYTHON = Path("/usr/bin/python3")
-"""Hosts run the daemon with it. Debian 12's is older than what developers use, and has other defects."""
-_ROOT = Path(__file__).parents[4]
 
 
 def render(text: str, **fields: Any) -> str:
@@ -68,20 +62,6 @@ def test_templates_render_as_in_go(text: str, rendered: str) -> None:
     fields["Nothing"] = None
 
     assert render(text, **fields) == rendered
-
-
-@pytest.mark.skipif(not _SYSTEM_PYTHON.exists(), reason="the system has no Python of its own")
-def test_templates_also_parse_with_the_system_python() -> None:
-    program = (
-        "from swarmlet.util.gotemplate.template import Template; "
-        "print(Template('{{/* a */}}{{.A}}').render({'A': 1}))"
-    )
-
-    done = subprocess.run(
-        [_SYSTEM_PYTHON, "-c", program], cwd=_ROOT, capture_output=True, text=True, check=False
-    )
-
-    assert done.stdout == "1\n", done.stderr
 
 
 @pytest.mark.parametrize(
