@@ -4,19 +4,20 @@ The daemon, which has imported both, runs the very same code (`daemon_commands`)
 output. It answers only commands that succeed at once. The program runs all others itself, and every
 command when no daemon, or only an older one, listens.
 
-So nothing here may import any module that the interpreter does not load at its start. The messages
+So nothing here may load any module that the interpreter does not load at its start. The messages
 are `Commands` in control.proto, which have only strings, within ttRPC's envelopes.
 """
 
 import os
 import sys
 
-from swarmlet.client import contexts
+# `socket` itself imports `enum` and more, which takes as long as all of this.
+lazy from _socket import AF_UNIX, socket
+lazy from collections.abc import Iterable, Mapping, Sequence
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from _socket import socket
-    from collections.abc import Iterable, Mapping, Sequence
+from swarmlet.client import contexts
+lazy from swarmlet.client.remote.relay import GREETING
+lazy from swarmlet.client.remote.ssh import ATTEMPT_DELAY_SECONDS, Destination, silent_urls
 
 COMMANDS = {
     "config": ("inspect", "ls"),
@@ -90,9 +91,6 @@ def _connect(hosts: str, context: str) -> tuple[socket, bytes, str]:
     Returns the socket, the greeting that precedes the response, and the URL. Raises OSError or ValueError.
     """
     if hosts.startswith("ssh://"):
-        from swarmlet.client.remote.relay import GREETING
-        from swarmlet.client.remote.ssh import ATTEMPT_DELAY_SECONDS, Destination
-
         urls = contexts.current_hosts_of(context) if context else hosts.split(",")
         # Left to the program: logging in, which can fail, and learned hosts, whose swarm must be checked.
         for host in filter(
@@ -102,9 +100,6 @@ def _connect(hosts: str, context: str) -> tuple[socket, bytes, str]:
             connection.settimeout(ATTEMPT_DELAY_SECONDS if len(urls) > 1 else _SSH_TIMEOUT_SECONDS)
             return connection, GREETING, host.url
         raise OSError("no shared connection")
-    # `socket` itself imports `enum` and more, which takes as long as all of this.
-    from _socket import AF_UNIX, socket
-
     connection = socket(AF_UNIX)
     try:
         connection.settimeout(_TIMEOUT_SECONDS)
@@ -133,8 +128,6 @@ def _call(hosts: str, context: str, method: str, request: bytes) -> bytes:
                 connection.settimeout(_SSH_TIMEOUT_SECONDS)
     except TimeoutError:
         if greeting:
-            from swarmlet.client.remote.ssh import silent_urls
-
             silent_urls.add(url)
         raise
     finally:

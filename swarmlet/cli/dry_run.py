@@ -1,16 +1,19 @@
 """`--dry-run` of `stack deploy` and `service update`: its flags, its output and its exit status."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from swarmlet.cli.framework.command import BoolFlag
 from swarmlet.cli.framework.flags import together
 from swarmlet.client.errors import CliError
-
-if TYPE_CHECKING:
-    from swarmlet.stack.preview import Preview
+lazy from swarmlet.cli.output.format_template import Template, to_json
+lazy from swarmlet.cli.output.formatting import echo_rendered
+lazy from swarmlet.client import attention
+lazy from swarmlet.client.terminal import one_line
+lazy from swarmlet.stack.preview import Preview
+lazy from swarmlet.stack.report import as_json, as_text, warnings_of
 
 CHANGED = 2
 """The exit status with `--exit-code`; 1 is an error."""
@@ -44,12 +47,6 @@ def check_dry_run_flags(flags: Mapping[str, Any], *, has_result: bool = False) -
 
 def show_preview(preview: Preview, flags: Mapping[str, Any]) -> None:
     """Prints a dry run's preview as --format says. With --exit-code, exits with 2 if it has changes."""
-    from swarmlet.cli.output.format_template import Template, to_json
-    from swarmlet.cli.output.formatting import echo_rendered
-    from swarmlet.client import attention
-    from swarmlet.client.terminal import one_line
-    from swarmlet.stack.report import as_json, as_text, warnings_of
-
     template = flags["template"]
     if template == "json":
         click.echo(to_json(as_json(preview)))

@@ -3,6 +3,12 @@
 import io
 import os
 import sys
+lazy import gc
+lazy import signal
+
+lazy from swarmlet.cli.delegation import ran
+lazy from swarmlet.cli.root import cli
+lazy from swarmlet.client.remote.relay import relay
 
 INTERRUPTED = 130
 
@@ -12,18 +18,11 @@ def main() -> None:
         _open_closed_streams()
         # What `-H ssh://` runs on the host. Not a command of click's, which is slow to import.
         if sys.argv[1:3] == ["system", "dial-stdio"]:
-            from swarmlet.client.remote.relay import relay
-
             os._exit(relay(*sys.argv[3:4]))
-        from swarmlet.cli.delegation import ran
-
         if ran(sys.argv[1:], os.environ):
             # All is printed and nothing is open: the interpreter has nothing to tidy up.
             os._exit(0)
         _escape_what_cannot_be_printed()
-        import gc
-        import signal
-
         # Nothing that is imported is garbage; looking for some took a tenth of a short command's time.
         gc.set_threshold(100_000)
 
@@ -31,8 +30,6 @@ def main() -> None:
             os._exit(INTERRUPTED)
 
         signal.signal(signal.SIGINT, end)
-        from swarmlet.cli.root import cli
-
         is_terminated = False
 
         def terminate(*_: object) -> None:

@@ -1,12 +1,14 @@
 """The root command: global options and the command groups, each imported when it is used."""
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from swarmlet.cli.framework.command import BoolFlag, Flag, Lazy, Root
 from swarmlet.cli.framework.completion import words
 from swarmlet.cli.values import DURATION, parse_positive_duration
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
+lazy from swarmlet import __version__
 
 _COMMAND_GROUPS = {
     "backup": Lazy(
@@ -70,8 +72,6 @@ _SECTIONS = {
 
 def _print_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
-        from swarmlet import __version__
-
         click.echo(f"Swarmlet version {__version__}")
         ctx.exit()
 
@@ -134,8 +134,6 @@ def cli(ctx: click.Context, host: str | None, context: str | None, timeout: int,
 @cli.command("completion", usage="bash|zsh|fish", completes=words("bash", "zsh", "fish"))
 def completion(args: tuple[str, ...]) -> None:
     """Print the completion script of a shell: eval "$(swarmlet completion bash)" """
-    from click.shell_completion import get_completion_class
-
     completion_class = get_completion_class(args[0])
     if completion_class is None:
         raise CliError(f"unknown shell {args[0]}: want bash, zsh or fish")

@@ -5,6 +5,7 @@ the reason: "must be a whole number, ..."; nothing here knows a flag or a messag
 """
 
 import re
+lazy from math import isfinite
 
 from swarmlet.util.fields import parse_fields as parse_fields
 from swarmlet.util.quantities import format_duration as format_duration
@@ -86,8 +87,6 @@ def parse_int32(text: str) -> int:
 
 
 def parse_ratio(text: str) -> float:
-    from math import isfinite
-
     try:
         number = float(text)
     except ValueError:

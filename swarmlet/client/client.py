@@ -13,7 +13,10 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
+from typing import Any, NamedTuple, Self, cast
+
+lazy from google.protobuf.descriptor import ServiceDescriptor
+lazy from google.protobuf.message import Message
 
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import KIND_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
@@ -21,16 +24,14 @@ from swarmlet.client.errors import CannotConnect, CliError, DaemonError, NoMajor
 from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SUFFIX, RESTARTING_TIMEOUT_SECONDS
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
 from swarmlet.util.backoff import Backoff
-
-if TYPE_CHECKING:
-    from google.protobuf.descriptor import ServiceDescriptor
-    from google.protobuf.message import Message
-
-    from swarmlet.api.pb import Filter, Node
-    from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
-    from swarmlet.client.remote.managers import Managers
-    from swarmlet.client.remote.ssh import Destination
-    from swarmlet.control.interface import Repeatable
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.pb import Filter, Node
+lazy from swarmlet.api.releases import WAY_FORWARD, describe_too_old, is_too_old, runs_too_old
+lazy from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
+lazy from swarmlet.client.remote import managers
+lazy from swarmlet.client.remote.managers import Managers
+lazy from swarmlet.client.remote.ssh import Destination
+lazy from swarmlet.control.interface import Repeatable
 
 type Request = Message | Iterator[Message]
 
@@ -192,8 +193,6 @@ class Client:
         """
         self._address: Address | Managers
         if host.startswith("ssh://"):
-            from swarmlet.client.remote import managers
-
             self._address = managers.Managers(host, context)
             channel = BlockingChannel(self._address.dial, answer_bytes_max=answer_bytes_max)
         else:
@@ -344,9 +343,6 @@ class Client:
         """Raises CliError if a manager is too old: it would ignore what it does not know of a request."""
         if self.accepts_managers:
             return
-        from swarmlet.api.releases import WAY_FORWARD, describe_too_old, is_too_old, runs_too_old
-        from swarmlet.client import pb
-
         request = control_pb2.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
         if managers := list(filter(runs_too_old, self.read(self.control.ListNodes, request).nodes)):
             # A manager that has just been upgraded may not have stored its new version yet.

@@ -5,11 +5,10 @@ another file, which can be deleted at any time. `cli.delegation` reads both, so 
 """
 
 import os
+lazy from collections.abc import Mapping, Sequence
+lazy from pathlib import Path
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
+lazy from swarmlet.util.files import replace_file
 
 DEFAULT = "default"
 """The context of this machine's own daemon. It always exists."""
@@ -154,14 +153,10 @@ def config_dir() -> str:
 
 
 def default_socket() -> Path:
-    from pathlib import Path
-
     return Path(default_host().removeprefix("unix://"))
 
 
 def default_state_dir() -> Path:
-    from pathlib import Path
-
     if os.geteuid() != 0:
         return Path.home() / ".local" / "state" / "swarmlet"
     return Path("/var/lib/swarmlet")
@@ -190,10 +185,6 @@ def _read_config_file(name: str) -> list[str]:
 
 
 def _write_config_file(name: str, lines: Sequence[str]) -> None:
-    from pathlib import Path
-
-    from swarmlet.util.files import replace_file
-
     path = Path(config_dir(), name)
     path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(path, [os.fsencode(f"{line}\n") for line in lines])

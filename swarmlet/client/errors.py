@@ -1,10 +1,8 @@
 """The error that commands fail with."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from swarmlet.transport.ttrpc.blocking import StatusCode
+lazy from swarmlet.transport.ttrpc.blocking import StatusCode
 
 INTERRUPTED = 130
 """The exit status after Ctrl-C."""

@@ -7,27 +7,26 @@ refuse to lose data.
 import sys
 from collections.abc import Iterable, Sequence
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.client import attention, pb
+from swarmlet.client import attention
 from swarmlet.client.errors import CliError
 from swarmlet.client.terminal import one_line
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
-    from swarmlet.rules.commands.notices import Notice
+lazy from swarmlet.api import pb
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.client.stack_client import cluster_of, result_of
+lazy from swarmlet.rules.commands.losses import describe_loss, loses_data
+lazy from swarmlet.rules.commands.notices import Notice
+lazy from swarmlet.stack.losses import read_losses
 
 ALLOW_FLAG = "--allow-data-loss"
 
 
 def losses_of(client: Client, **change: Any) -> Sequence[pb.Loss]:
     """Returns the losses of a change, given as the fields of a PreviewLossesRequest. Raises CliError."""
-    from swarmlet.client.stack_client import cluster_of, result_of
-    from swarmlet.stack.losses import read_losses
-
     try:
         return result_of(read_losses(cluster_of(client), **change))
     except SwarmletError as error:
@@ -55,8 +54,6 @@ def restarted(spec: pb.ServiceSpec) -> pb.ServiceSpec:
 
 def refuse_data_loss(losses: Iterable[pb.Loss], flag: str) -> None:
     """Raises CliError if data would be lost. The message names `flag` as the override."""
-    from swarmlet.rules.commands.losses import describe_loss, loses_data
-
     if reasons := [describe_loss(loss) for loss in losses if loses_data(loss)]:
         raise CliError("\n".join([*reasons, f"Nothing was changed. To go on all the same, use {flag}"]))
 
@@ -70,8 +67,6 @@ class Warnings:
 
     def announce(self, losses: Iterable[pb.Loss], *, is_accepted: bool = False) -> None:
         """Prints the new losses. Raises CliError if a user at a terminal declines a severe one."""
-        from swarmlet.rules.commands.losses import describe_loss, loses_data
-
         new = [loss for loss in losses if describe_loss(loss) not in self.given]
         is_severe = any(loses_data(loss) or loss.kind == pb.LOSS_KIND_PATH_OPENS for loss in new)
         self.give(map(describe_loss, new), asks=is_severe and not is_accepted)

@@ -3,13 +3,12 @@
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from swarmlet.client import contexts
 from swarmlet.client.errors import CannotConnect, CliError, NoMajority
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.client.client import Client
 
 TYPED_WORDS = "swarmlet.typed"
 """The key in click's `meta` for the arguments of each command group, from the root down."""
@@ -34,8 +33,6 @@ class GlobalOptions(NamedTuple):
 
     def connect(self) -> Client:
         """Connects to the daemon. Raises CannotConnect when no daemon listens or is starting."""
-        from swarmlet.client.client import Client
-
         hosts, name = self.choose()
         try:
             return Client(
@@ -51,8 +48,6 @@ class GlobalOptions(NamedTuple):
 
     def connect_even_if_stale(self) -> Client:
         """Like `connect`. If the managers have no majority, the client reads as with `--stale`."""
-        from swarmlet.client import pb
-
         client = self.connect()
         try:
             client.get(pb.Cluster)

@@ -2,19 +2,17 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from google.protobuf.message import Message
 
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, for_each
 from swarmlet.client.options import GlobalOptions
-
-if TYPE_CHECKING:
-    from google.protobuf.message import Message
-
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.enum_names import by_word, words_of
+lazy from swarmlet.client.client import Client
 
 
 def warn(warnings: Iterable[str], prefix: str = "") -> None:
@@ -60,8 +58,6 @@ def count_stacks(client: Client) -> Counter[str]:
 
 
 def availability_of(text: str) -> pb.NodeAvailability.ValueType:
-    from swarmlet.api.enum_names import by_word
-
     availability = by_word(pb.NodeAvailability).get(text.lower())
     if availability is None:
         raise CliError(f'invalid availability "{text}", only active, pause and drain are supported')
@@ -70,8 +66,6 @@ def availability_of(text: str) -> pb.NodeAvailability.ValueType:
 
 def set_given(message: Message, flags: Mapping[str, Any], fields: Mapping[str, str]) -> None:
     """Sets the fields whose flags were given; `fields` maps flag names to field names."""
-    from swarmlet.api.enum_names import words_of
-
     for flag, name in fields.items():
         value = flags[flag]
         if value is None:

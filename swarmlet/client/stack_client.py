@@ -1,15 +1,13 @@
 """Lets commands call `swarmlet.stack`, whose functions are coroutines, over the daemon's socket."""
 
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from swarmlet.api import pb
 from swarmlet.api.errors import from_code
 from swarmlet.client.client import Client
 from swarmlet.client.errors import DaemonError
-
-if TYPE_CHECKING:
-    from swarmlet.stack.state import Cluster
+lazy from swarmlet.stack.state import Cluster
 
 _READS = ("get_", "list_", "preview_")
 

@@ -4,13 +4,13 @@ import os
 import threading
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import gzip
+lazy import zlib
 
 from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
 from swarmlet.client.errors import CliError
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.client.client import Client
 
 _GZIP_MAGIC = b"\x1f\x8b"
 
@@ -36,9 +36,6 @@ class Upload:
 
     def _chunks(self) -> Iterator[bytes]:
         """Yields the file's content in chunks, decompressed. Raises CliError."""
-        import gzip
-        import zlib
-
         try:
             is_compressed = self._file.peek(2).startswith(_GZIP_MAGIC)
             file = gzip.GzipFile(fileobj=self._file) if is_compressed else self._file

@@ -15,16 +15,23 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.util.plurals import counted, first_few
-
-if TYPE_CHECKING:
-    from swarmlet.lab.cluster import Lab
-    from swarmlet.lab.vms.cluster import VmLab
+lazy from swarmlet.lab import cluster, power
+lazy from swarmlet.lab import demo as local_demo
+lazy from swarmlet.lab.cluster import Lab
+lazy from swarmlet.lab.example import PUBLISHED_PORT, suggestion, suggestions_without_registry
+lazy from swarmlet.lab.layout import default_directory, load
+lazy from swarmlet.lab.published_ports import wait_for_ports
+lazy from swarmlet.lab.vms import create, ports
+lazy from swarmlet.lab.vms import demo as vm_demo
+lazy from swarmlet.lab.vms.cluster import VmLab
+lazy from swarmlet.lab.vms.resources import LOOPBACK, free_ports
+lazy from swarmlet.util.quantities import parse_bytes
 
 type AnyLab = Lab | VmLab
 
@@ -69,8 +76,6 @@ def _vm_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _parse_memory(_ctx: click.Context, _option: click.Parameter, text: str | None) -> int | None:
-    from swarmlet.util.quantities import parse_bytes
-
     if text is None:
         return None
     try:
@@ -141,8 +146,6 @@ def up(
     directory: Path | None,
 ) -> None:
     """Make a cluster and wait until it is ready."""
-    from swarmlet.lab import cluster
-
     _check_vm_options(ctx)
     _interrupt_at_sigterm(ctx)
     if not hosts:
@@ -154,8 +157,6 @@ def up(
     say = partial(click.echo, err=True)
     current_lab: AnyLab
     if vms:
-        from swarmlet.lab.vms import create
-
         current_lab = create.up(
             lab_directory, managers=managers, workers=workers, image=image, memory_mib=memory_mib, say=say
         )
@@ -178,8 +179,6 @@ def up(
 @_directory_option
 def down(directory: Path | None) -> None:
     """Remove the cluster, with its services and data."""
-    from swarmlet.lab import cluster
-
     cluster.down(_lab_directory(directory))
 
 
@@ -218,8 +217,6 @@ def env(docker: bool, directory: Path | None) -> None:
 @_directory_option
 def status(form: str, directory: Path | None) -> None:
     """Show the nodes, also the dead ones, and the ports that lead to virtual machines."""
-    from swarmlet.lab.vms import ports
-
     current_lab = _load_lab(directory)
     nodes = asyncio.run(current_lab.statuses())
     is_stopped = all(node.state == "killed" for node in nodes)
@@ -267,8 +264,6 @@ def kill(nodes: tuple[str, ...], directory: Path | None) -> None:
 @_directory_option
 def stop(directory: Path | None) -> None:
     """Stop the whole lab, and keep its services and data."""
-    from swarmlet.lab import power
-
     asyncio.run(power.stop(_load_lab(directory)))
     click.echo(f"{_STOPPED.capitalize()}.")
 
@@ -282,9 +277,6 @@ def start(node: str | None, address: str, directory: Path | None) -> None:
 
     For the whole lab, waits until its published ports answer.
     """
-    from swarmlet.lab import power
-    from swarmlet.lab.published_ports import wait_for_ports
-
     if node is None and address:
         raise click.UsageError("--address applies to one node: name it")
     current_lab, began = _load_lab(directory), time.monotonic()
@@ -434,35 +426,23 @@ def demo(
     _interrupt_at_sigterm(ctx)
     lab_directory = directory and directory.absolute()
     if vms:
-        from swarmlet.lab.vms import demo as vm_demo
-
         raise SystemExit(vm_demo.run(lab_directory, image=image, memory_mib=memory_mib, keep=keep))
-    from swarmlet.lab import demo as local_demo
-
     raise SystemExit(asyncio.run(local_demo.run(lab_directory, runtime=runtime, keep=keep)))
 
 
 def _lab_directory(directory: Path | None) -> Path:
-    from swarmlet.lab.layout import default_directory
-
     return (directory or default_directory()).absolute()
 
 
 def _load_lab(directory: Path | None) -> AnyLab:
-    from swarmlet.lab.layout import load
-
     layout = load(_lab_directory(directory))
     if layout.vms:
-        from swarmlet.lab.vms.cluster import VmLab
-
         current_lab = VmLab(layout)
         if current_lab.revive_forwarder():
             click.echo(
                 "The process that forwards the lab's ports had ended, and was started again.", err=True
             )
         return current_lab
-    from swarmlet.lab.cluster import Lab
-
     return Lab(layout)
 
 
@@ -479,8 +459,6 @@ def _dir_flag(current_lab: AnyLab, directory: Path | None) -> str:
 
 
 def _print_next_steps(lab: AnyLab, seconds: float, directory: Path | None) -> None:
-    from swarmlet.lab.example import PUBLISHED_PORT
-
     managers = len(lab.layout.managers)
     workers = len(lab.layout.nodes) - managers
     size = counted(managers, "manager")
@@ -490,8 +468,6 @@ def _print_next_steps(lab: AnyLab, seconds: float, directory: Path | None) -> No
     click.echo(f"{size} ready in {seconds:.1f} s ({lab.layout.runtime} runtime, {lab.layout.directory})\n")
     address, port = lab.layout.nodes[-1].address, PUBLISHED_PORT
     if lab.layout.vms:
-        from swarmlet.lab.vms.resources import LOOPBACK, free_ports
-
         address, port = LOOPBACK, next(free_ports(PUBLISHED_PORT))
         click.echo(f"The nodes are virtual machines. Their published ports answer at {LOOPBACK}.")
     elif lab.layout.hosts and lab.layout.runtime == "docker":
@@ -515,8 +491,6 @@ def _print_next_steps(lab: AnyLab, seconds: float, directory: Path | None) -> No
 
 def _first_service(current_lab: AnyLab, dir_option: str, address: str, port: int) -> list[str]:
     """Returns the commands that start and call a web server; none if the lab can get no image for it."""
-    from swarmlet.lab.example import suggestion, suggestions_without_registry
-
     layout, call = current_lab.layout, f"curl http://{address}:{port}/"
     if layout.vms or not layout.hosts or layout.runtime != "docker":
         return [f"swarmlet {shlex.join(suggestion(layout.runtime, port))}", call]

@@ -9,14 +9,16 @@ import secrets
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from docker import APIClient
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import engines
 from swarmlet.runtime.engine_address import engine_url, socket_path
-
-if TYPE_CHECKING:
-    from docker import APIClient
+lazy from swarmlet.runtime.docker.api.client import pull_image
+lazy from swarmlet.runtime.docker.api.connection import EngineRefused
+lazy from swarmlet.runtime.docker.config import OWNER_LABEL
 
 _THREADS_MAX = 16
 
@@ -88,8 +90,6 @@ def has_image(name: str) -> bool:
 
 
 def pull(image: str) -> None:
-    from swarmlet.runtime.docker.api.client import pull_image
-
     with engines.client(engine_url()) as api:
         pull_image(api, image, {})
 
@@ -112,8 +112,6 @@ def addresses(url: str, node_id: str) -> list[str]:
 
 def _owned(url: str, node_id: str, *states: str) -> list[dict[str, Any]]:
     """The node's containers: all, or those in one of the `states`."""
-    from swarmlet.runtime.docker.config import OWNER_LABEL
-
     with engines.client(engine_url(url)) as api:
         entries = api.containers(all=True, filters={"label": f"{OWNER_LABEL}={node_id}"})
     return [container for container in entries if not states or container["State"] in states]
@@ -129,8 +127,6 @@ def _for_each_container(
 
 def _try(url: str, action: Callable[[APIClient, str], object], name: str) -> bool:
     """Applies the action. Returns False if the object is gone, or in a state that does not allow it."""
-    from swarmlet.runtime.docker.api.connection import EngineRefused
-
     try:
         with engines.client(engine_url(url)) as api:
             action(api, name)

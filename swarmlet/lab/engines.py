@@ -8,13 +8,13 @@ import json
 import socket
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from docker import APIClient
+lazy from docker.utils import parse_repository_tag
 
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.lab.locks import locked
-
-if TYPE_CHECKING:
-    from docker import APIClient
+lazy from swarmlet.runtime.docker.api.client import Client, raise_for_message
 
 TIMEOUT_SECONDS = 120.0
 _PING_SECONDS = 2.0
@@ -26,8 +26,6 @@ def client(url: str) -> AbstractContextManager[APIClient]:
 
     Raises Unavailable when the engine does not answer, and FailedPrecondition when it refuses.
     """
-    from swarmlet.runtime.docker.api.client import Client
-
     return Client(url, None, TIMEOUT_SECONDS).operation()
 
 
@@ -78,10 +76,6 @@ def load(socket_path: str | Path, file: Path, name: str) -> None:
 
     `name` is empty for what `docker save` wrote. Raises like `client`, or OSError.
     """
-    from docker.utils import parse_repository_tag
-
-    from swarmlet.runtime.docker.api.client import raise_for_message
-
     with file.open("rb") as body, client(f"unix://{socket_path}") as api:
         if name:
             repository, tag = parse_repository_tag(name)

@@ -25,6 +25,8 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Address
 from pathlib import Path
 
+lazy import psutil
+
 from swarmlet.api.errors import FailedPrecondition, PermissionDenied, Unavailable
 from swarmlet.lab import hostroot, layout, processes
 from swarmlet.lab.engines import engine_responds
@@ -229,8 +231,6 @@ def first_processes(pids: frozenset[int]) -> frozenset[int]:
 
 def power_off(pids: frozenset[int]) -> None:
     """Kills first processes of hosts; returns when all processes on the hosts have ended."""
-    import psutil
-
     # Not from `psutil.process_iter`: its cache may still have an earlier process with the same pid.
     dying = []
     for pid in pids:

@@ -3,14 +3,11 @@
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.lab import cluster
 from swarmlet.lab.view import AlreadyRunning
-
-if TYPE_CHECKING:
-    from swarmlet.lab.vms.cluster import VmLab
+lazy from swarmlet.lab.vms.cluster import VmLab
 
 
 async def stop(lab: cluster.Lab | VmLab) -> None:

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -12,15 +12,30 @@ from swarmlet.cli.commands.volume.transfer import replica_flag, write_export
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import set_given, warn
 from swarmlet.util.quantities import format_size
-
-if TYPE_CHECKING:
-    from swarmlet.backups.jobs import BackupJob
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.wire import SCHEDULES_PAUSED
+lazy from swarmlet.backups.databases.default_method import backup_policy
+lazy from swarmlet.backups.jobs import (
+    CLUSTER_JOBS,
+    BackupJob,
+    backup_jobs,
+    cluster_job,
+    job_with_key,
+    service_id_of,
+)
+lazy from swarmlet.cli.output.pretty import ago
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.rules.data.backup_coverage import (
+    added_volumes,
+    unread_warnings,
+    unsaved_path_warnings,
+    unsaved_volumes,
+    unsaved_warnings,
+)
 
 POLL_SECONDS = 0.2
 KEEP_MAX = 100_000
@@ -59,9 +74,6 @@ def backup() -> None:
 @click.pass_obj
 def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snapshots: bool) -> None:
     """List backups and their state, or the snapshots of a service or volume"""
-    from swarmlet.api.wire import SCHEDULES_PAUSED
-    from swarmlet.backups.jobs import backup_jobs
-
     client = options.connect()
     if args or snapshots:
         request = pb.ListSnapshotsRequest(service="".join(args))
@@ -162,15 +174,11 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
 
 def _warn_of_unread(job: BackupJob) -> None:
     """Prints a warning if the job's last dump has left out the data of other replicas."""
-    from swarmlet.rules.data.backup_coverage import unread_warnings
-
     warn(unread_warnings(job.service, job.status), "Warning: ")
 
 
 def _warn_of_unsaved(client: Client) -> None:
     """Prints a warning for the volumes and host paths that no backup covers."""
-    from swarmlet.rules.data.backup_coverage import unsaved_path_warnings, unsaved_volumes, unsaved_warnings
-
     services = client.find(pb.Service)
     unsaved = unsaved_volumes(services, client.find(pb.Volume), client.find(pb.Node))
     warn([*unsaved_warnings(unsaved), *unsaved_path_warnings(services)], "Warning: ")
@@ -178,8 +186,6 @@ def _warn_of_unsaved(client: Client) -> None:
 
 def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
     """The jobs with these keys, in the order in which they run."""
-    from swarmlet.backups.jobs import CLUSTER_JOBS, cluster_job, job_with_key, service_id_of
-
     jobs = {
         key: job_with_key(_service_or_empty(client, service_id_of(key)), key)
         for key in keys
@@ -200,10 +206,6 @@ def _service_or_empty(client: Client, service_id: str) -> pb.Service:
 
 
 def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
-    from swarmlet.backups.databases.default_method import backup_policy
-    from swarmlet.cli.output.pretty import ago
-    from swarmlet.rules.data.backup_coverage import added_volumes
-
     status, at = job.status, datetime.now(UTC)
     method, restored, state, error = "", "", job.state(at), status.error
     if service is not None:

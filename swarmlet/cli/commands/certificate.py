@@ -6,7 +6,8 @@ Keys and passphrases come from files or a prompt, never from the command line.
 import sys
 from datetime import UTC, datetime
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
+lazy from collections.abc import Callable, Mapping, Sequence
 
 import click
 
@@ -16,16 +17,18 @@ from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import files, names
 from swarmlet.cli.framework.flags import format_flag, template_flag, together
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import list_certificates, print_each, warn
 from swarmlet.util.textfile import decode
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.defaults import ACME_DIRECTORIES
+lazy from swarmlet.api.enum_names import word_of
+lazy from swarmlet.api.errors import InvalidArgument
+lazy from swarmlet.ca.certificate_files import read_as_pem
+lazy from swarmlet.ca.certificate_state import state_of
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.https.routes.parsing import canonical_host
 
 _HEADERS = {
     "Name": "NAME",
@@ -82,8 +85,6 @@ acme_secret_flags = together(
 
 def acme_changes(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields of ACMEConfig that the --acme-* flags set. Raises CliError."""
-    from swarmlet.api.defaults import ACME_DIRECTORIES
-
     directory, check, ca_cert = flags["acme_directory"], flags["acme_check"], flags["acme_ca_cert"]
     fields = {
         "email": flags["acme_email"],
@@ -196,9 +197,6 @@ def _add(options: GlobalOptions, request: pb.AddCertificateRequest) -> None:
 
 def _canonical(name: str) -> str:
     """Normalizes a host name or wildcard as routes do. An invalid name is left for the daemon to judge."""
-    from swarmlet.api.errors import InvalidArgument
-    from swarmlet.https.routes.parsing import canonical_host
-
     host = name.removeprefix("*.")
     try:
         return name.removesuffix(host) + canonical_host(host)
@@ -209,8 +207,6 @@ def _canonical(name: str) -> str:
 
 def _read_pem(paths: Sequence[str], passphrase: Callable[[], bytes]) -> bytes:
     """Reads certificate and key files of any supported format, and joins them as PEM. Raises CliError."""
-    from swarmlet.ca.certificate_files import read_as_pem
-
     try:
         return b"".join(read_as_pem(read_data(path), path, passphrase) for path in paths)
     except ValueError as error:
@@ -237,9 +233,6 @@ def _read_root(path: str) -> str:
 
 
 def _certificate_row(stored_certificate: pb.Certificate) -> dict[str, Any]:
-    from swarmlet.api.enum_names import word_of
-    from swarmlet.ca.certificate_state import state_of
-
     state = state_of(stored_certificate, datetime.now(UTC))
     return {
         "ID": stored_certificate.id,

@@ -12,6 +12,8 @@ from swarmlet.client import contexts
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions, user_errors
 from swarmlet.client.requests import print_each
+lazy from swarmlet.client.client import Address
+lazy from swarmlet.client.remote.session import parse
 
 _HEADERS = {"Name": "NAME", "marked": "NAME", "Current": "CURRENT", "Hosts": "HOSTS"}
 
@@ -32,9 +34,6 @@ def create(args: tuple[str, ...]) -> None:
     A HOST is ssh://[user@]host[:port], or a local socket. One manager is enough: the context learns the
     swarm's other managers, and commands use the first one that answers.
     """
-    from swarmlet.client.client import Address
-    from swarmlet.client.remote.session import parse
-
     name, *host_args = args
     if len(host_args) == 1 and host_args[0].startswith(("unix:", "/")):
         hosts = [str(Address.parse(host_args[0]))]

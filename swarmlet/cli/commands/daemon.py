@@ -11,6 +11,11 @@ import click
 from swarmlet.cli.framework.command import Command, Flag
 from swarmlet.cli.values import DURATION, parse_positive_duration
 from swarmlet.client.contexts import default_socket, default_state_dir
+lazy from swarmlet.api.defaults import ACME_DIRECTORIES
+lazy from swarmlet.ca.root import CERT_EXPIRY_MIN
+lazy from swarmlet.cli.daemon_commands import DaemonCommands
+lazy from swarmlet.node.config import DaemonConfig
+lazy from swarmlet.node.daemon import run
 
 _LEVELS = ("debug", "info", "warning", "error")
 
@@ -174,12 +179,6 @@ def _parse_restart_grace(text: str) -> timedelta:
 def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **flags: Any) -> NoReturn:
     """Run a node: an agent, and a manager while the node has that role"""
     _import_structlog()
-    from swarmlet.api.defaults import ACME_DIRECTORIES
-    from swarmlet.ca.root import CERT_EXPIRY_MIN
-    from swarmlet.cli.daemon_commands import DaemonCommands
-    from swarmlet.node.config import DaemonConfig
-    from swarmlet.node.daemon import run
-
     expiry_min = timedelta(microseconds=cert_expiry_min // 1000) if cert_expiry_min else CERT_EXPIRY_MIN
     directory = flags["acme_directory"]
     flags["acme_directory"] = {**ACME_DIRECTORIES, "none": ""}.get(directory, directory)

@@ -1,14 +1,25 @@
 """`swarmlet dashboard`: a login link for this node's dashboard, and access tokens for other users."""
 
+lazy import getpass
+lazy import hashlib
+lazy import secrets
+lazy import time
+lazy from datetime import UTC
+lazy from socket import gethostname
+lazy from urllib.parse import urlsplit
+
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.values import DURATION, parse_positive_duration
-from swarmlet.client import pb
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import print_each, warn
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.enum_names import by_word, word_of
+lazy from swarmlet.client.remote.tunnel import Tunnel
+lazy from swarmlet.transport.ttrpc.blocking import CallFailed
 
 _HEADERS = {
     "Name": "NAME",
@@ -47,13 +58,6 @@ def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> Non
     Through ssh it also opens a tunnel, and runs until you interrupt it. If the manager is lost, the tunnel
     reconnects, also to another one of the context.
     """
-    import getpass
-    from socket import gethostname
-    from urllib.parse import urlsplit
-
-    from swarmlet.client.remote.tunnel import Tunnel
-    from swarmlet.transport.ttrpc.blocking import CallFailed
-
     _warn_of_shell(role, shell)
     request = pb.OpenDashboardRequest(
         role=_role_of(role), shell=role == "operator" if shell is None else shell, name=getpass.getuser()
@@ -97,10 +101,6 @@ def create(
     options: GlobalOptions, args: tuple[str, ...], role: str, shell: bool, expires: int | None
 ) -> None:
     """Create an access token and print it: it is not stored, and cannot be shown again"""
-    import hashlib
-    import secrets
-    import time
-
     if expires == 0:
         warn([f'with --expires 0s the token never expires: "swarmlet dashboard token rm {args[0]}" ends it'])
     _warn_of_shell(role, shell)
@@ -121,10 +121,6 @@ def create(
 @click.pass_obj
 def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     """List access tokens"""
-    from datetime import UTC
-
-    from swarmlet.api.enum_names import word_of
-
     client = options.connect()
     tokens = client.read(client.control.ListAccessTokens, pb.ListAccessTokensRequest()).tokens
     rows = [
@@ -160,6 +156,4 @@ def _warn_of_shell(role: str, shell: bool | None) -> None:
 
 
 def _role_of(word: str) -> pb.AccessRole.ValueType:
-    from swarmlet.api.enum_names import by_word
-
     return by_word(pb.AccessRole)[word]

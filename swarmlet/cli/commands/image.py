@@ -10,6 +10,9 @@ from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.values import format_size, human_duration
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
+lazy from swarmlet.cli.images.push import push_local
+lazy from swarmlet.cli.images.resolve import list_images, lost_images
+lazy from swarmlet.cli.output.screen import display_for
 
 _HEADERS = {
     "Name": "IMAGE",
@@ -36,9 +39,6 @@ def push(options: GlobalOptions, args: tuple[str, ...], quiet: bool) -> None:
     Sends only the layers that they lack, and ends once three nodes have the image, or all if there are
     fewer. The last line is the name that services use for it; it changes with the image's content.
     """
-    from swarmlet.cli.images.push import push_local
-    from swarmlet.cli.output.screen import display_for
-
     click.echo(push_local(options.connect(), args[0], display_for(quiet=quiet)).name)
 
 
@@ -51,8 +51,6 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
 
     An image without services is kept for a rollback, or was pushed recently.
     """
-    from swarmlet.cli.images.resolve import list_images, lost_images
-
     images = list_images(options.connect())
     if quiet:
         write_rows([{"ID": entry.image.spec.name} for entry in images], _HEADERS, quiet=True)

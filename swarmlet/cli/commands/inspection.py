@@ -1,18 +1,20 @@
 """`inspect` for every kind of object: Docker's JSON, a template, or readable text."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import json
+
+lazy from google.protobuf.message import Message
 
 from swarmlet.cli.framework.command import BoolFlag
 from swarmlet.cli.framework.flags import template_flag, together
 from swarmlet.cli.output.formatting import echo, echo_rendered
 from swarmlet.client.errors import CliError, fail_with, failures_of, for_each
 from swarmlet.client.options import GlobalOptions
-
-if TYPE_CHECKING:
-    from google.protobuf.message import Message
-
-    from swarmlet.client.client import Client
+lazy from swarmlet.api.docker_json import to_docker
+lazy from swarmlet.cli.output.format_template import Template, struct_of, to_json
+lazy from swarmlet.cli.output.pretty import describe
+lazy from swarmlet.client.client import Client
 
 inspect_flags = together(
     template_flag, BoolFlag.option("--pretty", help="Print the information in a human friendly format")
@@ -36,15 +38,8 @@ def inspect(
         raise CliError("--format is incompatible with human friendly format")
     client = options.connect()
     if pretty:
-        from swarmlet.cli.output.pretty import describe
-
         for_each(references, lambda reference: echo(describe(fetch(client, reference))))
         return
-    import json
-
-    from swarmlet.api.docker_json import to_docker
-    from swarmlet.cli.output.format_template import Template, struct_of, to_json
-
     parsed = Template(template) if template and template != "json" else None
     objects: list[Message | dict[str, Any]] = []
     errors = failures_of(lambda reference: objects.append(fetch(client, reference)), references)

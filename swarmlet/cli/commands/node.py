@@ -1,7 +1,7 @@
 """`swarmlet node`: list, inspect, label, drain, promote and remove the nodes of the cluster."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -12,14 +12,20 @@ from swarmlet.cli.framework.completion import for_flag, names, words
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
 from swarmlet.cli.output.formatting import echo, pretty_word, write_rows
 from swarmlet.cli.values import DURATION, natural_key, parse_positive_duration
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, DaemonError, fail_with, failures_of, for_each
 from swarmlet.client.losses import Warnings, losses_of
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import availability_of, filters_of, print_each, warn
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.enum_names import by_word, word_of
+lazy from swarmlet.cli.output.tasks import write_tasks
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.provision.drain import follow_drain
+lazy from swarmlet.provision.promotion import await_promotion
+lazy from swarmlet.provision.remove import Settings, remove_nodes
+lazy from swarmlet.rules.commands.losses import describe_loss, without_explained_outages
+lazy from swarmlet.rules.nodes.copies import REMEDY, describe_copies
+lazy from swarmlet.rules.nodes.departure import describe_departure, down_cause
 
 _HEADERS = {
     "ID": "ID",
@@ -53,8 +59,6 @@ def node() -> None:
 @click.pass_obj
 def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
     """List nodes in the swarm"""
-    from swarmlet.api.enum_names import word_of
-
     client = options.connect()
     nodes = client.find(pb.Node, *filters_of(filters))
     own_id = client.read(client.local.Info, pb.SwarmInfoRequest()).node_id
@@ -80,9 +84,6 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     write_rows(rows, _HEADERS, columns, template=template, quiet=quiet)
     if template or quiet:
         return
-    from swarmlet.rules.nodes.copies import REMEDY, describe_copies
-    from swarmlet.rules.nodes.departure import describe_departure, down_cause
-
     for swarm_node in nodes:
         for copy in describe_copies(swarm_node):
             echo(f"{copy}. {REMEDY}", err=True)
@@ -105,8 +106,6 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
 
 def _manager_status(swarm_node: pb.Node) -> str:
     """Returns the MANAGER STATUS column: "Leader", the reachability, or nothing for a worker."""
-    from swarmlet.api.enum_names import word_of
-
     if not swarm_node.HasField("manager_status"):
         return ""
     if swarm_node.manager_status.leader:
@@ -128,8 +127,6 @@ def _tls_status(node_tls: pb.TLSInfo, desired: pb.TLSInfo) -> str:
 @click.pass_obj
 def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **flags: Any) -> None:
     """List tasks running on one or more nodes, defaults to current node"""
-    from swarmlet.cli.output.tasks import write_tasks
-
     client = options.connect()
     ids: list[str] = []
     errors = failures_of(lambda reference: ids.append(client.get(pb.Node, reference).id), args or ("self",))
@@ -181,8 +178,6 @@ def update(
     role: str | None,
 ) -> None:
     """Update a node"""
-    from swarmlet.api.enum_names import by_word
-
     roles = by_word(pb.NodeRole)
     if role is not None and role.lower() not in roles:
         raise CliError(f'invalid role "{role}", only worker and manager are supported')
@@ -214,8 +209,6 @@ def update(
     _change(client, args[0], edit, finds_outages=is_drain)
     click.echo(args[0])
     if not detach:
-        from swarmlet.provision.drain import follow_drain
-
         follow_drain(options, args[0])
 
 
@@ -227,8 +220,6 @@ def promote(options: GlobalOptions, args: tuple[str, ...]) -> None:
     Waits until each node is a manager, or reports why it cannot be one. A node that is down becomes a manager
     when it returns.
     """
-    from swarmlet.provision.promotion import await_promotion
-
     client = options.connect()
     results: list[tuple[str, str, bool]] = []
 
@@ -295,8 +286,6 @@ def _change(
     finds_outages: bool = False,
 ) -> None:
     """Updates a node with `edit`, after warning of the data loss or outages that this causes."""
-    from swarmlet.rules.commands.losses import without_explained_outages
-
     warnings = Warnings()
 
     def edit_and_warn(swarm_node: pb.Node) -> None:
@@ -310,8 +299,6 @@ def _change(
 
 def _preview(client: Client, reference: str, edit: Callable[[pb.Node], None], *, finds_outages: bool) -> None:
     """Prints the warnings of `_change`, and what would become of the node's tasks. Raises CliError."""
-    from swarmlet.rules.commands.losses import describe_loss, without_explained_outages
-
     swarm_node = client.get(pb.Node, reference)
     edit(swarm_node)
     losses = losses_of(client, nodes=[swarm_node], finds_outages=finds_outages, lists_tasks=True)
@@ -354,8 +341,6 @@ def rm(
     interrupted, run it again.
     """
     if uninstall:
-        from swarmlet.provision.remove import Settings, remove_nodes
-
         remove_nodes(options, args, Settings(force, 300.0 if wait_timeout is None else wait_timeout / 1e9))
         return
     if wait_timeout is not None:

@@ -15,10 +15,16 @@ from swarmlet.cli.framework.flags import (
     leave_docker_flags,
 )
 from swarmlet.cli.values import DURATION, parse_positive_duration
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
+lazy from swarmlet.api import pb
+lazy from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
+lazy from swarmlet.migration.swarm.move import requested_move
+lazy from swarmlet.provision.enroll import add_nodes
+lazy from swarmlet.provision.host import hosts_from
+lazy from swarmlet.provision.reboot import reboot_nodes
+lazy from swarmlet.provision.upgrade import Settings, upgrade_nodes
 
 
 @click.command("add", cls=Command, usage="[OPTIONS] USER@HOST [USER@HOST...]")
@@ -49,11 +55,6 @@ def add(
 
     A host with the name or address of a Down node replaces that node, and gets its labels and role.
     """
-    from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
-    from swarmlet.migration.swarm.move import requested_move
-    from swarmlet.provision.enroll import add_nodes
-    from swarmlet.provision.host import hosts_from
-
     hosts = hosts_from(args)
     request = join_request(hosts, advertise_addr, data_path_addr)
     if move := requested_move(hosts, flags):
@@ -119,8 +120,6 @@ def upgrade(
 
     It also brings back a node on which Swarmlet no longer starts, as after an upgrade of its distribution.
     """
-    from swarmlet.provision.upgrade import Settings, upgrade_nodes
-
     upgrade_nodes(options, args, Settings(not no_drain, force, wait_timeout / 1e9))
 
 
@@ -142,8 +141,6 @@ def reboot(
     Workers go first, the leader last. Tasks move to other nodes; pinned services are named first, and wait
     for their node. It stops if a node stays away. If it is interrupted, run it again.
     """
-    from swarmlet.provision.reboot import reboot_nodes
-
     if bool(args) == is_all:
         raise CliError("name the nodes to reboot, or use --all" + (", but not both" if is_all else ""))
     reboot_nodes(options, args, force=force, timeout_seconds=wait_timeout / 1e9)

@@ -12,6 +12,9 @@ import click
 
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
+lazy from swarmlet.cli.commands.swarm.lock import read_unlock_key
+lazy from swarmlet.client.remote import session
+lazy from swarmlet.provision.host import Host
 
 _PROGRAM = "/usr/local/bin/swarmlet"
 
@@ -39,10 +42,6 @@ def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _run_there(url: str, ctx: click.Context) -> int:
     """Runs the current command with the same flags as root on the ssh host, and returns its exit status."""
-    from swarmlet.cli.commands.swarm.lock import read_unlock_key
-    from swarmlet.client.remote import session
-    from swarmlet.provision.host import Host
-
     words = ctx.command_path.split()[1:]
     key = None
     for param in ctx.command.params:

@@ -7,9 +7,12 @@ import click
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.client import pb
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
+lazy from swarmlet.api import pb
+lazy from swarmlet.ca.certificate_state import state_of
+lazy from swarmlet.https.routes.options import option_texts
+lazy from swarmlet.rules.routes.spec import route_name
 
 _HEADERS = {
     "Name": "ROUTE",
@@ -35,10 +38,6 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     TASKS counts those that serve; a warning names tasks that do not listen on the route's port.
     Routes are added with "service create --route" and "service update --route-add".
     """
-    from swarmlet.ca.certificate_state import state_of
-    from swarmlet.https.routes.options import option_texts
-    from swarmlet.rules.routes.spec import route_name
-
     client = options.connect()
     response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
     now = datetime.now(UTC)

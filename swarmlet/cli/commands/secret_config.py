@@ -9,7 +9,8 @@ import sys
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Iterator, Sequence
 
 import click
 
@@ -21,17 +22,17 @@ from swarmlet.cli.framework.flags import allow_flag, format_flag, ids_flag, quie
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.values import natural_key
 from swarmlet.cli.wait.timeout import wait_timeout_flag
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.losses import ALLOW_FLAG, Warnings, losses_of, refuse_data_loss, restarted
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, print_each
 from swarmlet.convergence.timeout import WaitTimeout
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.cli.commands.service.spec import key_values
+lazy from swarmlet.cli.output.format_template import label_fields
+lazy from swarmlet.cli.output.pretty import ago
+lazy from swarmlet.cli.wait.progress import wait_for_services
+lazy from swarmlet.client.client import Client
 
 DATA_BYTES_MAX = 2 * 1000 * 1024
 """The most that is read: twice the limit for a config. The daemon refuses data above its limit."""
@@ -139,8 +140,6 @@ def _add_update(group: Group, word: str) -> None:
         quiet: bool,
         wait_timeout: WaitTimeout | None,
     ) -> None:
-        from swarmlet.cli.commands.service.spec import key_values
-
         reference, *path = args
         if not path and not label_add and not label_rm:
             raise CliError(f"a file with new content, --label-add or --label-rm is required for a {word}")
@@ -197,9 +196,6 @@ def _add_rm(group: Group, word: str) -> None:
 
 def _row(payload: pb.Secret | pb.Config) -> dict[str, Any]:
     """Returns the row of a secret or config for `ls`."""
-    from swarmlet.cli.output.format_template import label_fields
-    from swarmlet.cli.output.pretty import ago
-
     now = datetime.now(UTC)
     row = {
         "ID": payload.id,
@@ -245,8 +241,6 @@ def _wait_for_users(
     client: Client, service_ids: Iterable[str], timeout: WaitTimeout | None, *, quiet: bool
 ) -> None:
     """Waits until the services that use an updated secret or config have converged."""
-    from swarmlet.cli.wait.progress import wait_for_services
-
     users = [client.get(pb.Service, service_id) for service_id in service_ids]
     for service in () if quiet else users:
         click.echo(f"updating service {service.spec.name}")
@@ -293,8 +287,6 @@ def _create(
     template_driver: str | None,
 ) -> Any:
     """Creates the secret or config with these labels and template driver, and returns the response."""
-    from swarmlet.cli.commands.service.spec import key_values
-
     spec.labels.update(key_values(label))
     if template_driver:
         spec.templating.name = template_driver

@@ -3,18 +3,16 @@
 import shutil
 import sys
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.flags import template_flag
 from swarmlet.cli.output.formatting import echo_rendered
-from swarmlet.client import pb
 from swarmlet.client.options import GlobalOptions
-
-if TYPE_CHECKING:
-    from swarmlet.cli.output.format_template import Fields
+lazy from swarmlet.api import pb
+lazy from swarmlet.cli.output.format_template import Fields, Template
+lazy from swarmlet.cli.output.status import StatusText
 
 _NOT_CURRENT = "This is the last state that this manager knows; no leader has confirmed it."
 
@@ -32,8 +30,6 @@ def status(ctx: click.Context, template: str | None, *, shows_all: bool) -> None
     report = _list_problems(ctx.obj, pb.ListProblemsRequest(groups_alike=not template and not shows_all))
     is_healthy = report.is_current and not report.problems
     if template:
-        from swarmlet.cli.output.format_template import Fields, Template
-
         fields = Fields(
             Healthy=is_healthy,
             Current=report.is_current,
@@ -42,8 +38,6 @@ def status(ctx: click.Context, template: str | None, *, shows_all: bool) -> None
         )
         echo_rendered(Template(template).render(fields), template)
     else:
-        from swarmlet.cli.output.status import StatusText
-
         columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
         text = StatusText(report, datetime.now(UTC), columns)
         for line in text.complete() if shows_all else text.screen():
@@ -60,8 +54,6 @@ def _list_problems(options: GlobalOptions, request: pb.ListProblemsRequest) -> p
 
 
 def _template_fields(problem: pb.ListedProblem) -> Fields:
-    from swarmlet.cli.output.format_template import Fields
-
     return Fields(
         Severity=problem.severity,
         Kind=problem.kind,

@@ -2,19 +2,22 @@
 
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from swarmlet.cli.commands.inspection import inspect
 from swarmlet.cli.framework.command import Choice, Command, Flag
 from swarmlet.cli.framework.flags import template_flag
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.options import GlobalOptions
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet import __version__
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.defaults import with_defaults
+lazy from swarmlet.cli.commands.network.group import resource_of
+lazy from swarmlet.cli.output.format_template import Fields, Template
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.client.remote import session
 
 _KINDS = ("service", "task", "node", "network", "secret", "config")
 
@@ -24,9 +27,6 @@ _KINDS = ("service", "task", "node", "network", "secret", "config")
 @click.pass_obj
 def version(options: GlobalOptions, template: str | None) -> None:
     """Show the version of this program and its daemon"""
-    from swarmlet import __version__
-    from swarmlet.cli.output.format_template import Fields, Template
-
     system = os.uname()
     machine = _platform_fields(system.sysname, system.release, system.machine)
     fields = Fields(Client=Fields(Version=__version__, **machine), Server=None)
@@ -35,8 +35,6 @@ def version(options: GlobalOptions, template: str | None) -> None:
         client = options.connect()
         response = client.read(client.local.Info, pb.SwarmInfoRequest())
         if client.remote is not None:
-            from swarmlet.client.remote import session
-
             # Only the last words: the login shell may print something too.
             machine = _platform_fields(
                 *["", "", "", *session.run(client.remote, "uname -srm").output.split()][-3:]
@@ -90,9 +88,6 @@ def inspect_any(
 
 def _fetch(client: Client, reference: str, kinds: Sequence[str]) -> Any:
     """Returns the object of the first of `kinds` that has this name or id, as its own `inspect` shows it."""
-    from swarmlet.api.defaults import with_defaults
-    from swarmlet.cli.commands.network.group import resource_of
-
     for kind in kinds:
         try:
             stored_object = client.get(getattr(pb, kind.capitalize()), reference)

@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn, TextIO
+lazy import fnmatch
 
 import click
 from click.shell_completion import CompletionItem
@@ -24,6 +25,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.options import TYPED_WORDS
 from swarmlet.client.terminal import escaping_output
 from swarmlet.util.plurals import counted
+lazy from swarmlet.cli.framework import suggestions
 
 FALSE_PREFIX = "--false-"
 
@@ -43,8 +45,6 @@ class UsageError(CliError):
 
 def unknown_flag(ctx: click.Context, name: str, text: str = "") -> UsageError:
     """The error for a flag that does not exist, with the flag that was probably meant."""
-    from swarmlet.cli.framework import suggestions
-
     text = text or f"unknown flag: {name}"
     return UsageError(f"{text}\n{suggestions.for_flag(ctx, name)}".rstrip(), ctx)
 
@@ -188,8 +188,6 @@ class Command(click.Command):
             desired = f"requires at least {counted(least, 'argument')}"
         else:
             desired = f"requires at most {counted(greatest, 'argument')}"
-        from swarmlet.cli.framework import suggestions
-
         text = f"{ctx.find_root().info_name}: '{ctx.command_path}' {desired}\n"
         text += suggestions.for_arguments(ctx, ctx.params.get("args", ()))
         raise UsageError(text.rstrip(), ctx, exit_code=1, see="See")
@@ -202,8 +200,6 @@ class Command(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists each flag in the first section that matches it, and the others under "Options"."""
-        import fnmatch
-
         options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
         params = ((max(option.opts, key=len), option.get_help_record(ctx)) for option in options)
         unlisted_flags = {flag.lstrip("-"): record for flag, record in params if record is not None}
@@ -405,8 +401,6 @@ class Group(click.Group):
             raise unknown_flag(ctx, name)
         if name == "help":
             self._show_help(ctx, args[1:])
-        from swarmlet.cli.framework import suggestions
-
         text = f"{ctx.find_root().info_name}: unknown command: {ctx.command_path} {name}\n"
         raise UsageError((text + suggestions.for_command(ctx, name, args[1:])).rstrip(), ctx, exit_code=1)
 
@@ -470,8 +464,6 @@ class Root(Group):
 
     def _with_suggestions(self, ctx: click.Context, error: CliError) -> CliError:
         """Adds the names of objects that were probably meant."""
-        from swarmlet.cli.framework import suggestions
-
         lines = suggestions.for_names(ctx.obj, str(error)).rstrip() if ctx.obj is not None else ""
         if lines:
             error.args = (f"{error}\n{lines}",)

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 import click
 from click.shell_completion import CompletionItem
 
+lazy from swarmlet.client.requests import complete
+
 type Offer = Callable[[click.Context, str], Sequence[str | CompletionItem]]
 
 
@@ -25,8 +27,6 @@ def names(kind: str) -> Offer:
     """Returns a completer for the names of the cluster's "services", "nodes", ...; empty without a daemon."""
 
     def offer(ctx: click.Context, text: str) -> Sequence[str]:
-        from swarmlet.client.requests import complete
-
         return complete(kind, ctx, text)
 
     return offer

@@ -6,15 +6,13 @@ Called only after a failure, so it may import modules and ask the daemon as need
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
-from typing import TYPE_CHECKING
 
 import click
 
 from swarmlet.cli.framework.compose_hints import hint_for
 from swarmlet.rules.services.scaling import NO_NODE
-
-if TYPE_CHECKING:
-    from swarmlet.client.options import GlobalOptions
+lazy from swarmlet.client.options import GlobalOptions
+lazy from swarmlet.client.requests import names_of
 
 _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "config", "system")
 """Searched in this order for a command that was typed without its noun."""
@@ -167,8 +165,6 @@ def _visible_flag_names(command: click.Command) -> list[str]:
 
 def for_names(options: GlobalOptions, error: str) -> str:
     """Suggests objects whose names are close to those that `error` says are missing; or ""."""
-    from swarmlet.client.requests import names_of
-
     lines = ""
     for kind, name in {match.groups() for pattern in _MISSING for match in pattern.finditer(error)}:
         meant = nearest(name.strip("\"'"), names_of(options, f"{kind}s"))

@@ -6,10 +6,12 @@ look, never what is in them.
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
+lazy import unicodedata
 
 import click
 
 from swarmlet.client.terminal import escaped, one_line, unescaped_stdout
+lazy from swarmlet.cli.output.format_template import HEADER_FUNCTIONS, Row, Template, column_titles
 
 STREAMS = "swarmlet.streams"
 """Key in the `meta` of a command's context: two files that replace standard output and error."""
@@ -38,8 +40,6 @@ def write_rows(
         plain = [text.format_map(_cells(row)) for row in rows]
         _echo_lines(plain if quiet else _align([text.format_map(headers), *plain]))
         return
-    from swarmlet.cli.output.format_template import HEADER_FUNCTIONS, Row, Template, column_titles
-
     if quiet and chosen == "raw":
         chosen = "{{.ID}}"
     is_table = chosen.startswith("table")
@@ -104,8 +104,6 @@ def _align(lines: Sequence[str]) -> list[str]:
 def _display_width(text: str) -> int:
     if text.isascii():
         return len(text)
-    import unicodedata
-
     return sum(2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text)
 
 

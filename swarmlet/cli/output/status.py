@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from swarmlet.cli.output.pretty import ago
-from swarmlet.client import pb
 from swarmlet.client.terminal import one_line
 from swarmlet.util.plurals import counted, first_few
+lazy from swarmlet.api import pb
 
 SCREEN_LINES = 20
 _LABEL_WIDTH = 11

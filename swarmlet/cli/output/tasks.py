@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from math import ceil
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
@@ -20,9 +20,7 @@ from swarmlet.client.client import Client
 from swarmlet.rules.tasks.closed_ports import summarize_not_ready
 from swarmlet.rules.tasks.waits import Stopping, stopping_tasks, wait_of
 from swarmlet.util.plurals import ellipsis
-
-if TYPE_CHECKING:
-    from swarmlet.rules.services.revision import Revision
+lazy from swarmlet.rules.services.revision import Revision
 
 _HEADERS = {
     "ID": "ID",
@@ -37,13 +35,16 @@ _HEADERS = {
 _ERROR_WIDTH = 30
 _NANO = 1_000_000_000
 
+type _Revision = Revision
+"""For a field, which would otherwise import it with its class: that is slow, and seldom needed."""
+
 
 class Names(NamedTuple):
     """The names of nodes and services by id. An unknown id is shown unchanged."""
 
     nodes: Mapping[str, str] = {}
     services: Mapping[str, str] = {}
-    canaries: Mapping[str, Revision] = {}
+    canaries: Mapping[str, _Revision] = {}
     """By service, the revision that only canaries have so far."""
     stopped_for_backup: Collection[str] = ()
     """Ids of services."""
@@ -77,9 +78,6 @@ class Names(NamedTuple):
 
 
 def _revision(service: pb.Service, nodes: Mapping[str, pb.Node]) -> Revision:
-    # Slow to import, and seldom needed.
-    from swarmlet.rules.services.revision import Revision
-
     return Revision(service, nodes.get)
 
 

@@ -4,18 +4,22 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.client import pb
 from swarmlet.client.errors import INTERRUPTED, CliError, NotFound
 from swarmlet.util.plurals import counted, first_few
+lazy from swarmlet.api import pb
+lazy from swarmlet.cli.output.format_template import to_json
+lazy from swarmlet.cli.wait.services import PendingService, ServiceWaiter
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.control.resources.revisions import number_before
+lazy from swarmlet.rules.services.updates import has_succeeded
 
-if TYPE_CHECKING:
-    from swarmlet.cli.wait.services import PendingService, ServiceWaiter
-    from swarmlet.client.client import Client
+type _Client = Client
+"""For a field, which would otherwise import the client with its class."""
 
 
 @dataclass
@@ -28,7 +32,7 @@ class ServiceResult:
 
 @dataclass
 class CommandResult:
-    client: Client | None = None
+    client: _Client | None = None
     stack: str = ""
     """The stack that is deployed, once its plan is carried out."""
     services: dict[str, ServiceResult] = field(default_factory=dict)
@@ -121,8 +125,6 @@ def _failure_line(result: CommandResult) -> str:
 
 
 def _print_json(result: CommandResult, outcome: str, failure: str) -> None:
-    from swarmlet.cli.output.format_template import to_json
-
     rows = [
         {
             "Name": name,
@@ -146,9 +148,6 @@ def _print_json(result: CommandResult, outcome: str, failure: str) -> None:
 
 def _running_revision(client: Client, name: str, outcome: str) -> dict[str, Any]:
     """Returns the number and image of the service's revision; of the last good one until an update ends."""
-    from swarmlet.control.resources.revisions import number_before
-    from swarmlet.rules.services.updates import has_succeeded
-
     if outcome == "removed":
         return {}
     service = client.get(pb.Service, name)

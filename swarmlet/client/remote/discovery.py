@@ -7,17 +7,15 @@ import contextlib
 import os
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from swarmlet.api.v1 import control_pb2
 from swarmlet.api.wire import STALE_METADATA
-from swarmlet.client import contexts, pb
+from swarmlet.client import contexts
 from swarmlet.client.remote.dial import INFO_TIMEOUT_SECONDS
 from swarmlet.client.remote.ssh import Destination
 from swarmlet.transport.ttrpc.blocking import CallFailed, Connection, StatusCode
-
-if TYPE_CHECKING:
-    from swarmlet.api.pb import Node
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.pb import Node
 
 SSH_LABEL = "swarmlet.ssh"
 """A node's label with the [user@]host[:port] that it was added by."""

@@ -1,6 +1,7 @@
 """`swarmlet compose`: deploy, show and remove the Compose project of a folder."""
 
 from typing import Any
+lazy import json
 
 import click
 
@@ -33,11 +34,22 @@ from swarmlet.cli.framework.flags import (
     together,
 )
 from swarmlet.cli.wait.timeout import wait_timeout_flag
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, stack_filter, warn
 from swarmlet.rules.tasks.slot_tasks import slot_order
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.taskstate import is_running
+lazy from swarmlet.cli.commands.compose.lifecycle import change_state, check_images, take_down
+lazy from swarmlet.cli.commands.compose.up import deploy_project
+lazy from swarmlet.cli.commands.stack.deploy import roll_back_stack
+lazy from swarmlet.cli.images.build import build_images
+lazy from swarmlet.cli.output.tasks import write_tasks
+lazy from swarmlet.cli.wait.result import reporting
+lazy from swarmlet.client.work import CommandRecord
+lazy from swarmlet.compose.convert import Stack, creation_order
+lazy from swarmlet.compose.output import dump, escaped
+lazy from swarmlet.compose.up.translation import check_contexts, with_builds
 
 _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
 _SERVICES: dict[str, Any] = {"usage": "[OPTIONS] [SERVICE...]", "completes": project.complete}
@@ -102,9 +114,6 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     data in pinned volumes. Waits until all services run, unless --detach is given, and fails when one
     does not. It refuses to start a service without its data, or as a second writer of it.
     """
-    from swarmlet.cli.commands.compose.up import deploy_project
-    from swarmlet.cli.wait.result import reporting
-
     check_deploy_flags(flags)
     if flags["build"] and flags["no_build"]:
         raise CliError("--build and --no-build are incompatible")
@@ -116,8 +125,6 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
 @rollback_flags
 @click.pass_obj
 def rollback(options: GlobalOptions, /, **flags: Any) -> None:
-    from swarmlet.cli.commands.stack.deploy import roll_back_stack
-
     roll_back_stack(options.connect(), project.name(), flags)
 
 
@@ -130,9 +137,6 @@ def rollback(options: GlobalOptions, /, **flags: Any) -> None:
 @click.pass_obj
 def down(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Remove the project's stack, or some of its services, and keep the volumes"""
-    from swarmlet.cli.commands.compose.lifecycle import take_down
-    from swarmlet.client.work import CommandRecord
-
     with CommandRecord.on_stack(options.connect(), project.name(), is_partial=bool(args)) as record:
         take_down(record, args, flags)
 
@@ -159,9 +163,6 @@ for _verb, (_help, _flags) in {
     @_flags
     @click.pass_context
     def _change_state(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
-        from swarmlet.cli.commands.compose.lifecycle import change_state
-        from swarmlet.client.work import CommandRecord
-
         client = ctx.obj.connect()
         with CommandRecord.on_stack(client, project.name(), is_partial=True) as record:
             change_state(client, str(ctx.command.name), args, given, record)
@@ -173,8 +174,6 @@ for _verb, (_help, _flags) in {
 @click.pass_obj
 def pull(options: GlobalOptions, /, args: tuple[str, ...], ignore_pull_failures: bool) -> None:
     """Fail if a service's tag has a newer image, which "up --pull always" deploys"""
-    from swarmlet.cli.commands.compose.lifecycle import check_images
-
     check_images(options.connect(), args, may_fail=ignore_pull_failures)
 
 
@@ -195,10 +194,6 @@ def build(
     **switches: bool,
 ) -> None:
     """Build the images of services for the nodes' platforms, and change no service"""
-    from swarmlet.cli.images.build import build_images
-    from swarmlet.compose.convert import Stack
-    from swarmlet.compose.up.translation import check_contexts, with_builds
-
     application = project.read(args)
     application.project.findings.check()
     keys = args if args and not with_dependencies else application.project.section("services")
@@ -222,11 +217,6 @@ def build(
 @BoolFlag.option("--volumes", help="Print the names of the volumes")
 def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: bool) -> None:
     """Print the merged files, with variables and paths resolved"""
-    import json
-
-    from swarmlet.compose.convert import creation_order
-    from swarmlet.compose.output import dump, escaped
-
     compose_project = project.read(args).project
     services = compose_project.section("services")
     creation_order(
@@ -273,9 +263,6 @@ def ps(
     options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], everything: bool, **flags: Any
 ) -> None:
     """List the project's tasks"""
-    from swarmlet.api.taskstate import is_running
-    from swarmlet.cli.output.tasks import write_tasks
-
     name = project.name()
     client = options.connect()
     recorded = {service.id: service.dependencies.key for service in project.services(client, name, args)}

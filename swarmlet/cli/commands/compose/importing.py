@@ -9,6 +9,7 @@ from swarmlet.cli.commands.volume.transfer import node_flag
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
+lazy from swarmlet.cli.commands.compose.import_steps import import_project
 
 
 @click.command("import", cls=Command, usage="[OPTIONS] SERVER [SERVICE...]")
@@ -32,8 +33,6 @@ def import_data(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) 
     data folders and uploads are copied with their owners and modes, and verified. The data on SERVER stays as
     it is. After an interruption, run the command again.
     """
-    from swarmlet.cli.commands.compose.import_steps import import_project
-
     address, *keys = args
     if not address.startswith(("ssh://", "unix://", "/")):
         raise CliError("give the old server as ssh://user@host, or as unix:///var/run/docker.sock")

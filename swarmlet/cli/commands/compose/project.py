@@ -7,33 +7,36 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import stack_filter
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
-    from swarmlet.compose.project import Project
-    from swarmlet.compose.up.loading.discovery import Options, Origin
-    from swarmlet.compose.up.loading.reader import Application
+lazy from swarmlet.api import pb
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.compose.limits import read_file, read_stream
+lazy from swarmlet.compose.project import Project
+lazy from swarmlet.compose.up.loading.discovery import (
+    STANDARD_INPUT,
+    NoFiles,
+    Options,
+    Origin,
+    checked_name,
+    discover,
+)
+lazy from swarmlet.compose.up.loading.reader import Application, read_application
+lazy from swarmlet.compose.up.names import service_name
 
 
 def read(selected: Sequence[str], variables: Mapping[str, str] | None = None) -> Application:
     """Reads the Compose project with the `selected` services. `variables` override the environment."""
-    from swarmlet.compose.up.loading.reader import read_application
-
     return read_application(origin(variables), _read_file, selected)
 
 
 def has_files() -> bool:
     """Whether Compose files are named or found, valid or not."""
-    from swarmlet.compose.up.loading.discovery import NoFiles
-
     try:
         origin()
     except SwarmletError as error:
@@ -43,16 +46,12 @@ def has_files() -> bool:
 
 def name() -> str:
     """Returns the project's name. That needs no valid Compose file, and none at all if the name is given."""
-    from swarmlet.compose.up.loading.discovery import checked_name
-
     chosen_name = _options().project_name or os.environ.get("COMPOSE_PROJECT_NAME")
     return checked_name(chosen_name) if chosen_name else origin().name
 
 
 def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service]:
     """Returns the stack's deployed services with these keys, or all. Raises CliError for a missing one."""
-    from swarmlet.compose.up.names import service_name
-
     services_by_name = {
         service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))
     }
@@ -89,8 +88,6 @@ def as_file(project: Project) -> dict[str, Any]:
 
 def _options() -> Options:
     """Returns the flags that were given to the `compose` group itself."""
-    from swarmlet.compose.up.loading.discovery import Options
-
     group = click.get_current_context().parent
     assert group is not None
     return Options(**group.params)
@@ -98,16 +95,11 @@ def _options() -> Options:
 
 def origin(variables: Mapping[str, str] | None = None) -> Origin:
     """Finds the project's Compose files, folder and name. Raises SwarmletError."""
-    from swarmlet.compose.up.loading.discovery import discover
-
     return discover(_options(), {**os.environ, **(variables or {})}, Path.cwd(), _read_file)
 
 
 def _read_file(path: Path) -> bytes:
     """Reads a file, or standard input for "-"."""
-    from swarmlet.compose.limits import read_file, read_stream
-    from swarmlet.compose.up.loading.discovery import STANDARD_INPUT
-
     if str(path) != STANDARD_INPUT:
         return read_file(path)
     # A command may read the project several times.

@@ -24,6 +24,8 @@ from swarmlet.cli.wait.timeout import wait_timeout_flag
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
+lazy from swarmlet.cli.commands.compose.edits import warn_of_edits
+lazy from swarmlet.cli.commands.compose.run import run_once
 
 # Both scripts take the source and the destination, and run in the task or locally.
 # Only the source's name is unpacked.
@@ -92,8 +94,6 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> int:
     The task is always removed. If it would be a second server on the data of a running service, it
     gets the data read-only, unless --allow-data-loss is given.
     """
-    from swarmlet.cli.commands.compose.run import run_once
-
     flags["env_file"] += flags["env_from_file"]
     return run_once(options.connect(), args, _with_tty(flags))
 
@@ -164,8 +164,6 @@ def _running(client: Client, key: str, index: int | None) -> list[str]:
             f'service {key}{f".{index}" if index else ""} is not running: see "swarmlet compose ps"'
         )
     if project.has_files():
-        from swarmlet.cli.commands.compose.edits import warn_of_edits
-
         warn_of_edits(client, [service])
     return task_ids
 

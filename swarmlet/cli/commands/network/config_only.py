@@ -1,13 +1,11 @@
 """Configuration-only networks in commands: they belong to the node's engine, not to the swarm."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
-from swarmlet.client import pb
 from swarmlet.client.errors import DaemonError
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.transport.ttrpc.blocking import CallFailed, StatusCode
 
 
 def create_config_network(client: Client, spec: pb.NetworkSpec) -> pb.CreateNetworkResponse:
@@ -25,8 +23,6 @@ def config_networks(client: Client, filters: Sequence[pb.Filter] = ()) -> Sequen
 
     Empty if the daemon or its engine cannot tell: the swarm's networks are shown all the same.
     """
-    from swarmlet.transport.ttrpc.blocking import CallFailed
-
     request = pb.ListConfigNetworksRequest(filters=filters)
     try:
         return client.local.ListConfigNetworks(request, timeout=client.timeout_seconds).networks
@@ -41,8 +37,6 @@ def or_config_network[T](
 
     The fallback applies only if the daemon responds NOT_FOUND or FAILED_PRECONDITION.
     """
-    from swarmlet.transport.ttrpc.blocking import StatusCode
-
     try:
         return of_swarm()
     except DaemonError as error:

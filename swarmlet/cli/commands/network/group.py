@@ -2,7 +2,8 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import ipaddress
 
 import click
 
@@ -19,13 +20,15 @@ from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag, template_flag
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.values import natural_key, short_id
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, DaemonError, NotFound, for_each
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, warn
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.networkresource import network_resource, network_services
+lazy from swarmlet.api.networks import takes_standalone_containers
+lazy from swarmlet.cli.commands.network.diagnose import diagnose
+lazy from swarmlet.cli.output.format_template import label_fields
+lazy from swarmlet.client.client import Client
 
 _REMOVAL_SECONDS_MAX = 24 * 3600.0
 """The daemon ends its wait for stopping tasks earlier, by their grace periods."""
@@ -174,8 +177,6 @@ def _split(texts: Iterable[str]) -> list[str]:
 
 def _config_containing(configs: Iterable[pb.IPAMConfig], text: str, what: str) -> pb.IPAMConfig:
     """Returns the config whose subnet contains the address in `text`. Raises CliError if there is none."""
-    import ipaddress
-
     try:
         address = ipaddress.ip_interface(text).ip
     except ValueError:
@@ -220,9 +221,6 @@ def ls(
 
 
 def _network_row(swarm_network: pb.Network, *, truncate: bool) -> dict[str, Any]:
-    from swarmlet.api.networkresource import network_resource
-    from swarmlet.cli.output.format_template import label_fields
-
     resource = network_resource(swarm_network)
     return {
         "ID": short_id(swarm_network.id) if truncate else swarm_network.id,
@@ -245,7 +243,6 @@ def inspect_network(
     options: GlobalOptions, args: tuple[str, ...], template: str | None, verbose: bool
 ) -> None:
     """Display detailed information on one or more networks"""
-    from swarmlet.api.networkresource import network_resource, network_services
 
     def fetch(client: Client, reference: str) -> dict[str, Any]:
         return or_config_network(client, reference, partial(of_swarm, client, reference), network_resource)
@@ -264,9 +261,6 @@ def inspect_network(
 
 def resource_of(client: Client, swarm_network: pb.Network) -> dict[str, Any]:
     """Returns Docker's JSON of a swarm network, with its containers."""
-    from swarmlet.api.networkresource import network_resource
-    from swarmlet.api.networks import takes_standalone_containers
-
     # The nodes know the containers that belong to no task.
     return network_resource(
         swarm_network, client.find(pb.Node) if takes_standalone_containers(swarm_network) else ()
@@ -278,8 +272,6 @@ def resource_of(client: Client, swarm_network: pb.Network) -> dict[str, Any]:
 @click.pass_obj
 def diagnose_networks(options: GlobalOptions, args: tuple[str, ...], as_json: bool) -> int:
     """Look on every node for what is wrong with the overlay networks; exit status 1 if something is"""
-    from swarmlet.cli.commands.network.diagnose import diagnose
-
     return int(not diagnose(options.connect(), args[0] if args else "", as_json=as_json))
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -17,15 +17,28 @@ from swarmlet.cli.framework.flags import allow_flag, detach_flag, quiet_flag
 from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.result import CommandResult, ServiceResult, reporting
 from swarmlet.cli.wait.timeout import wait_flags, wait_timeout_flag
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, fail_with, for_each
 from swarmlet.client.losses import ALLOW_FLAG, Warnings, losses_of, refuse_data_loss
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import resolve_files, warn
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
-    from swarmlet.stack.preview import Preview
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.updatestate import PAUSED
+lazy from swarmlet.cli.commands.service.spec import build_spec
+lazy from swarmlet.cli.commands.service.update import (
+    apply_update,
+    asks_for_revision,
+    changed_beside_rollback,
+    unmatched_removals,
+)
+lazy from swarmlet.cli.images.resolve import Lookup, rebuild_warnings, resolve
+lazy from swarmlet.cli.wait.detached import wait_for_detached
+lazy from swarmlet.cli.wait.progress import wait_for_services
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.client.registry_auth import registry_auth
+lazy from swarmlet.client.stack_client import cluster_of, result_of
+lazy from swarmlet.rules.services.scaling import set_replicas
+lazy from swarmlet.stack.preview import Preview, preview_rollback, preview_update
+lazy from swarmlet.stack.rollback import rollback_target
 
 _complete = names("services")
 
@@ -41,9 +54,6 @@ _complete = names("services")
 @create_flags
 @click.pass_obj
 def create(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
-    from swarmlet.cli.commands.service.spec import build_spec
-    from swarmlet.cli.images.resolve import Lookup, resolve
-
     image, *command = args
     if command and command[0].startswith("--") and command[0].partition("=")[0] in flag_names():
         click.echo(
@@ -74,8 +84,6 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> No
 @click.pass_context
 def scale(ctx: click.Context, /, args: tuple[str, ...], **flags: Any) -> None:
     """Scale one or multiple replicated services"""
-    from swarmlet.rules.services.scaling import set_replicas
-
     desired = [_scale_argument(ctx, args, position) for position in range(len(args))]
     options: GlobalOptions = ctx.obj
     errors: list[str] = []
@@ -135,13 +143,6 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> No
 def _update_as_flagged(
     options: GlobalOptions, reference: str, flags: dict[str, Any], result: CommandResult
 ) -> None:
-    from swarmlet.cli.commands.service.update import (
-        apply_update,
-        asks_for_revision,
-        changed_beside_rollback,
-        unmatched_removals,
-    )
-
     if flags["rollback"] and changed_beside_rollback(flags):
         raise CliError("other flags may not be combined with --rollback")
     _warn_of_log_options(flags)
@@ -173,8 +174,6 @@ def _update_as_flagged(
     resolve_files(client, flags["secret_add"], flags["config_add"])
     warnings: Iterable[str] = ()
     if (image := flags["image"]) is not None:
-        from swarmlet.cli.images.resolve import Lookup, rebuild_warnings, resolve
-
         lookup = Lookup(image, _credentials(image, flags), client.get(pb.Service, reference))
         resolve(client, lookup, send_request=not flags["no_resolve_image"])
         warnings = lookup.warnings
@@ -214,8 +213,6 @@ def rollback(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> 
 @click.pass_obj
 def wait(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Wait for the last change of services, and fail if it fails"""
-    from swarmlet.cli.wait.detached import wait_for_detached
-
     with reporting(flags) as result:
         client = options.connect()
         wait_for_detached(client, [client.get(pb.Service, reference) for reference in args], flags, result)
@@ -282,9 +279,6 @@ def _update(client: Client, reference: str, edit: Callable[[pb.Service], None]) 
 
 def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.UpdateServiceResponse:
     """Rolls back to revision `number`, or else to the previous spec, after warning of any losses."""
-    from swarmlet.api.updatestate import PAUSED
-    from swarmlet.stack.rollback import rollback_target
-
     warnings = Warnings()
     revisions: list[pb.ServiceRevision] = []
     if number is not None:
@@ -307,9 +301,6 @@ def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.
 
 def _preview(client: Client, reference: str, edit: Callable[[pb.Service], None] | None) -> Preview:
     """Previews the update that `edit` makes; without one, a rollback."""
-    from swarmlet.client.stack_client import cluster_of, result_of
-    from swarmlet.stack.preview import preview_rollback, preview_update
-
     current = client.get(pb.Service, reference)
     if edit is None:
         return result_of(preview_rollback(cluster_of(client), current))
@@ -328,8 +319,6 @@ def _credentials(image: str, flags: Mapping[str, Any]) -> bytes:
     """The credentials for the image's registry, if the nodes should get them."""
     if not flags["with_registry_auth"]:
         return b""
-    from swarmlet.client.registry_auth import registry_auth
-
     return registry_auth(image)
 
 
@@ -364,8 +353,6 @@ def _wait(
 ) -> None:
     """Waits until the services have converged, unless --detach is given. Raises CliError."""
     if not flags["detach"]:
-        from swarmlet.cli.wait.progress import wait_for_services
-
         quiet = bool(flags.get("quiet"))
         wait_for_services(
             client,

@@ -25,6 +25,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.losses import Warnings
 from swarmlet.client.options import GlobalOptions
 from swarmlet.rules.data.writers import rerun_warning
+lazy from swarmlet.cli.commands.service.spec import environment
 
 _CHUNK_BYTES = 32 << 10
 _DETACH_KEYS = b"\x10\x11"
@@ -64,8 +65,6 @@ ENTRYPOINT = click.option("--entrypoint", type=Flag("command", parse_words), hel
 
 def exec_spec(command: Sequence[str], flags: Mapping[str, Any], *, detach: bool = False) -> pb.ExecSpec:
     """Builds an ExecSpec from the command and flags. Raises CliError for -it without a terminal."""
-    from swarmlet.cli.commands.service.spec import environment
-
     if not detach and flags["interactive"] and flags["tty"] and not sys.stdin.isatty():
         raise CliError("the input device is not a TTY")
     return pb.ExecSpec(

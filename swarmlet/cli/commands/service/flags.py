@@ -4,7 +4,6 @@
 value None, or () when it may be repeated, so that "changed" needs no other mark.
 """
 
-import importlib
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -28,6 +27,24 @@ from swarmlet.cli.values import (
     parse_uint,
 )
 from swarmlet.cli.wait.timeout import WAIT_TIMEOUT_HELP, parse_wait_timeout
+lazy from swarmlet.api.host_access import parse_device
+lazy from swarmlet.api.ports import InvalidPortNumber, parse_port
+lazy from swarmlet.cli.commands.service.flag_parsers import (
+    parse_autoscale,
+    parse_config,
+    parse_extra_host,
+    parse_generic_resource,
+    parse_ip,
+    parse_mount,
+    parse_network,
+    parse_preference,
+    parse_secret,
+    parse_ulimit,
+)
+lazy from swarmlet.cli.commands.service.privileges import parse_credential_spec, parse_gpus
+lazy from swarmlet.cli.commands.service.routes import parse_added, parse_removed
+lazy from swarmlet.cli.commands.service.update import parse_named_ports
+lazy from swarmlet.compose.syntax import split_command
 
 type Decorated = Callable[..., Any]
 
@@ -35,8 +52,6 @@ type Decorated = Callable[..., Any]
 def parse_words(text: str) -> list[str]:
     """Splits a command line into arguments, with Docker's quoting rules."""
     # Python's shlex keeps backslashes between double quotes that Docker's takes away.
-    from swarmlet.compose.syntax import split_command
-
     return split_command(text)
 
 
@@ -48,22 +63,14 @@ def parse_env(text: str) -> str:
     return f"{name}={os.environ[name]}" if not equals and name in os.environ else text
 
 
-def _lazy_parser(
-    name: str, module: str = "swarmlet.cli.commands.service.flag_parsers"
-) -> Callable[[str], Any]:
-    """Returns a parser that calls the function `name` of `module`, which is imported on first use."""
-    return lambda text: getattr(importlib.import_module(module), name)(text)
-
-
 def _parse_port(text: str) -> Any:
-    from swarmlet.api.ports import InvalidPortNumber, parse_port
-
     try:
         return parse_port(text)
     except InvalidPortNumber as error:
         raise ValueError(f"{error}: write numbers from 1 to 65535, such as 8080:80") from None
 
 
+# The lambdas keep their parsers from being imported before a flag is given.
 _TYPES: Mapping[str, Flag] = {
     "list": Flag("list", str),
     "string": Flag("string", str),
@@ -82,29 +89,27 @@ _TYPES: Mapping[str, Flag] = {
     "wait_timeout": Flag("duration", parse_wait_timeout, DURATION),
     "command": Flag("command", parse_words),
     "port": Flag("port", _parse_port),
-    "published": Flag("port", _lazy_parser("parse_named_ports", "swarmlet.cli.commands.service.update")),
-    "route": Flag("route", _lazy_parser("parse_added", "swarmlet.cli.commands.service.routes")),
-    "routed": Flag("route", _lazy_parser("parse_removed", "swarmlet.cli.commands.service.routes")),
-    "mount": Flag("mount", _lazy_parser("parse_mount")),
-    "network": Flag("network", _lazy_parser("parse_network")),
-    "secret": Flag("secret", _lazy_parser("parse_secret")),
-    "config": Flag("config", _lazy_parser("parse_config")),
-    "ulimit": Flag("ulimit", _lazy_parser("parse_ulimit")),
-    "pref": Flag("pref", _lazy_parser("parse_preference")),
-    "generic": Flag("list", _lazy_parser("parse_generic_resource")),
-    "host": Flag("list", _lazy_parser("parse_extra_host")),
-    "ip": Flag("list", _lazy_parser("parse_ip")),
-    "device": Flag("device", _lazy_parser("parse_device", "swarmlet.api.host_access")),
-    "gpus": Flag("gpu-request", _lazy_parser("parse_gpus", "swarmlet.cli.commands.service.privileges")),
-    "credential-spec": Flag(
-        "credential-spec", _lazy_parser("parse_credential_spec", "swarmlet.cli.commands.service.privileges")
-    ),
+    "published": Flag("port", lambda text: parse_named_ports(text)),
+    "route": Flag("route", lambda text: parse_added(text)),
+    "routed": Flag("route", lambda text: parse_removed(text)),
+    "mount": Flag("mount", lambda text: parse_mount(text)),
+    "network": Flag("network", lambda text: parse_network(text)),
+    "secret": Flag("secret", lambda text: parse_secret(text)),
+    "config": Flag("config", lambda text: parse_config(text)),
+    "ulimit": Flag("ulimit", lambda text: parse_ulimit(text)),
+    "pref": Flag("pref", lambda text: parse_preference(text)),
+    "generic": Flag("list", lambda text: parse_generic_resource(text)),
+    "host": Flag("list", lambda text: parse_extra_host(text)),
+    "ip": Flag("list", lambda text: parse_ip(text)),
+    "device": Flag("device", lambda text: parse_device(text)),
+    "gpus": Flag("gpu-request", lambda text: parse_gpus(text)),
+    "credential-spec": Flag("credential-spec", lambda text: parse_credential_spec(text)),
     "swap": Flag("bytes", parse_swap, f"{SIZE}, or -1 for no limit"),
     "condition": Flag("string", Choice("restart condition", "none", "on-failure", "any")),
     "order": Flag("string", Choice("order", "start-first", "stop-first")),
     "update-action": Flag("string", Choice("failure action", "pause", "continue", "rollback")),
     "rollback-action": Flag("string", Choice("failure action", "pause", "continue")),
-    "autoscale": Flag("string", _lazy_parser("parse_autoscale")),
+    "autoscale": Flag("string", lambda text: parse_autoscale(text)),
     "endpoint-mode": Flag("string", Choice("endpoint mode", "vip", "dnsrr")),
     "concurrency": Flag("string", Choice("concurrency policy", "forbid", "allow", "replace")),
     "missed": Flag("string", Choice("policy for missed runs", "skip", "run")),

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -13,14 +13,14 @@ from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.values import familiar_image, natural_key, short_id
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, NotFound, fail_with, failures_of
 from swarmlet.client.losses import Warnings, losses_of
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, print_each
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.defaults import with_defaults
+lazy from swarmlet.cli.output.tasks import ingress_ports, write_tasks
+lazy from swarmlet.client.client import Client
 
 _HEADERS = {
     "ID": "ID",
@@ -101,8 +101,6 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
 
 def write_services(services: Iterable[pb.Service], *, template: str | None, quiet: bool) -> None:
     """Prints the table of `service ls` and `stack services`."""
-    from swarmlet.cli.output.tasks import ingress_ports
-
     rows = [
         {
             "ID": short_id(stored_service.id),
@@ -174,8 +172,6 @@ def ps(
     **flags: Any,
 ) -> None:
     """List the tasks of one or more services"""
-    from swarmlet.cli.output.tasks import write_tasks
-
     client = options.connect()
     ids: list[str] = []
     errors = failures_of(lambda reference: ids.append(_get_service(client, reference).id), args)
@@ -203,7 +199,6 @@ def inspect_service(
     options: GlobalOptions, args: tuple[str, ...], template: str | None, pretty: bool
 ) -> None:
     """Display detailed information on one or more services"""
-    from swarmlet.api.defaults import with_defaults
 
     def fetch(client: Client, reference: str) -> pb.Service:
         stored_service = with_defaults(_get_service(client, reference))

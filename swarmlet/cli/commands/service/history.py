@@ -1,7 +1,7 @@
 """`swarmlet service history`: the last revisions of a service."""
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -9,14 +9,16 @@ from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.values import familiar_image, human_duration, parse_uint
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.terminal import one_line
 from swarmlet.util.plurals import ellipsis
-
-if TYPE_CHECKING:
-    from swarmlet.control.changes.revision_changes import HistoryEntry
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.pushed_images import is_pushed
+lazy from swarmlet.cli.images.resolve import LocalNames
+lazy from swarmlet.control.changes.difference import NOT_SHOWN, differences
+lazy from swarmlet.control.changes.revision_changes import HistoryEntry, history_of, readable_spec
+lazy from swarmlet.stack.redaction import Redaction
 
 _HEADERS = {
     "Revision": "REVISION",
@@ -47,10 +49,6 @@ def history(
     Who changed what, and when. Scaling makes no revision. "swarmlet service rollback --to"
     goes back to one.
     """
-    from swarmlet.api.pushed_images import is_pushed
-    from swarmlet.cli.images.resolve import LocalNames
-    from swarmlet.control.changes.revision_changes import history_of
-
     client = options.connect()
     entries = list(
         history_of(client.read(client.control.ListRevisions, pb.ListRevisionsRequest(reference=args[0])))
@@ -103,10 +101,6 @@ def _row(entry: HistoryEntry, last: int) -> dict[str, Any]:
 
 def _details(entry: HistoryEntry, last: int, specs: list[pb.ServiceSpec]) -> list[str]:
     """Describes a revision; `specs` are those of all revisions."""
-    from swarmlet.control.changes.difference import NOT_SHOWN, differences
-    from swarmlet.control.changes.revision_changes import readable_spec
-    from swarmlet.stack.redaction import Redaction
-
     revision, row = entry.revision, _row(entry, last)
     changes = entry.changes
     settings = [setting for setting in differences(None, readable_spec(revision)) if not setting.is_hidden]

@@ -1,16 +1,25 @@
 """`swarmlet service hook`: secret URLs that make the leader check a service's image at once."""
 
+lazy import hashlib
+lazy import secrets
+lazy from datetime import UTC, datetime
+lazy from urllib.parse import urlsplit
+
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.client import pb
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import print_each
+lazy from swarmlet.api import pb
+lazy from swarmlet.ca.certificate_state import state_of
+lazy from swarmlet.https.router.traffic import HOOK_PATH
+lazy from swarmlet.https.routes.parsing import canonical_host
+lazy from swarmlet.rules.routes.router import why_no_routes
 
 _HEADERS = {"ID": "ID", "Service": "SERVICE", "CreatedAt": "CREATED"}
 _LOCAL_ONLY = (
@@ -38,9 +47,6 @@ def hook() -> None:
 @click.pass_obj
 def create(options: GlobalOptions, args: tuple[str, ...], route: str | None) -> None:
     """Create a hook and print its URL: it is not stored, and cannot be shown again"""
-    import hashlib
-    import secrets
-
     client = options.connect()
     service = client.get(pb.Service, args[0])
     prefix, warning = _routed_url(client, service.id, route) or _dashboard_url(client)
@@ -54,10 +60,6 @@ def create(options: GlobalOptions, args: tuple[str, ...], route: str | None) -> 
 
 def _routed_url(client: Client, service_id: str, host: str | None) -> tuple[str, str] | None:
     """Returns the beginning of a hook's URL under a routed name, and a warning; None if no name suits."""
-    from swarmlet.https.router.traffic import HOOK_PATH
-    from swarmlet.https.routes.parsing import canonical_host
-    from swarmlet.rules.routes.router import why_no_routes
-
     nodes = [node for node in client.find(pb.Node) if not why_no_routes(node)]
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if nodes else ()
     named = [status for status in routes if "*" not in status.route.host]
@@ -75,10 +77,6 @@ def _routed_url(client: Client, service_id: str, host: str | None) -> tuple[str,
 
 def _certificate_warning(route: pb.RouteStatus) -> str:
     """Returns why senders may not trust the route's certificate; empty if they should."""
-    from datetime import UTC, datetime
-
-    from swarmlet.ca.certificate_state import state_of
-
     if route.certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM:
         return _PRIVATE_ROOT.format(reason=f"the swarm's root signs {route.route.host}")
     if state_of(route.certificate, datetime.now(UTC)).word in ("valid", "expiring"):
@@ -88,8 +86,6 @@ def _certificate_warning(route: pb.RouteStatus) -> str:
 
 def _dashboard_url(client: Client) -> tuple[str, str]:
     """Returns the beginning of a hook's URL at the dashboard, and a warning."""
-    from urllib.parse import urlsplit
-
     dashboard = urlsplit(client.read(client.local.OpenDashboard, pb.OpenDashboardRequest()).url)
     reason = "without --dashboard-cert, the swarm's root signs this address"
     is_local = dashboard.hostname in ("127.0.0.1", "::1")

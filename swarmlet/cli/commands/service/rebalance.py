@@ -5,21 +5,21 @@ Standard output has only the names of the services, for scripts. A terminal show
 
 import sys
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.wait.timeout import may_be_left
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, fail_with, failures_of
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import hostnames, warn
 from swarmlet.util.plurals import counted
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.taskstate import is_ready, is_running
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.client.losses import Warnings
+lazy from swarmlet.placement.overlap import rebalance_warnings
 
 
 @click.command("rebalance", cls=Command, usage="[OPTIONS] [SERVICE...]", completes=names("services"))
@@ -59,9 +59,6 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> No
 
 def _announce_stops(services: Sequence[pb.Service]) -> None:
     """Names the services that a move would interrupt. Raises CliError if a user at a terminal declines."""
-    from swarmlet.client.losses import Warnings
-    from swarmlet.placement.overlap import rebalance_warnings
-
     if warnings := rebalance_warnings(service.spec for service in services):
         Warnings().give(warnings, asks=True)
 
@@ -121,8 +118,6 @@ class _Progress:
 
     def new_moves(self) -> Iterator[str]:
         """Yields a line for each task move that has completed since the last call."""
-        from swarmlet.api.taskstate import is_ready, is_running
-
         for task in self._arriving.values():
             old = self._tasks.get(task.moves_from)
             if task.id in self.moved or not is_ready(task) or (old is not None and is_running(old)):

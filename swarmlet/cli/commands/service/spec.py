@@ -19,6 +19,8 @@ from swarmlet.client.requests import set_given, warn
 from swarmlet.registry.reference import with_tag
 from swarmlet.rules.services.privileges import capabilities
 from swarmlet.util.textfile import decode, read_small_file
+lazy from swarmlet.compose.diagnostics import Diagnostics
+lazy from swarmlet.compose.envfile import variables_in
 
 AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"
 
@@ -224,9 +226,6 @@ def _env_files(paths: Sequence[str]) -> Iterable[str]:
     """Yields the NAME=VALUE entries of these env files. Raises CliError."""
     if not paths:
         return
-    from swarmlet.compose.diagnostics import Diagnostics
-    from swarmlet.compose.envfile import variables_in
-
     for path in paths:
         findings = Diagnostics()
         try:

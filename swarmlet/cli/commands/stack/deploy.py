@@ -38,6 +38,7 @@ from swarmlet.stack.preview import preview_plan
 from swarmlet.stack.rollback import added_note, dismiss_failures, has_release, plan_rollback
 from swarmlet.stack.state import Cluster, State, read_state
 from swarmlet.util.plurals import counted
+lazy from swarmlet.cli.commands.stack.revived_files import check_restored, revived_files
 
 RESOLUTIONS = ("always", "changed", "never")
 _NOT_AT_FAULT = "No service that this deployment changed has failed"
@@ -81,8 +82,6 @@ def _roll_back(
 ) -> None:
     """Carries out the plan of a rollback, like `carry_out`."""
     if plan.stack.is_project:
-        from swarmlet.cli.commands.stack.revived_files import revived_files
-
         attention.add(dict.fromkeys(revived_files(client, plan)))
     carry_out(client, plan, state, flags, work=work, result=result)
     if not flags["dry_run"]:
@@ -91,8 +90,6 @@ def _roll_back(
 
 def _check_restored(client: Client, plan: DeploymentPlan, flags: Mapping[str, Any]) -> None:
     if plan.stack.is_project and not (flags["detach"] or flags["dry_run"]):
-        from swarmlet.cli.commands.stack.revived_files import check_restored
-
         check_restored(client, plan)
 
 

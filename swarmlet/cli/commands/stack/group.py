@@ -5,7 +5,8 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from dataclasses import replace
 
 import click
 
@@ -25,15 +26,30 @@ from swarmlet.cli.framework.flags import (
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.values import natural_key, parse_uint
 from swarmlet.cli.wait.timeout import wait_flags, wait_timeout_flag
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import count_stacks, filters_of, stack_filter, warn
 from swarmlet.convergence.timeout import WaitTimeout
-
-if TYPE_CHECKING:
-    from swarmlet.cli.wait.result import CommandResult
-    from swarmlet.compose.project import Project, Source
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.errors import InvalidArgument
+lazy from swarmlet.cli.commands.service.group import write_services
+lazy from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack, roll_back_stack
+lazy from swarmlet.cli.commands.stack.history import write_history
+lazy from swarmlet.cli.commands.stack.remove import remove_stacks
+lazy from swarmlet.cli.output.tasks import write_tasks
+lazy from swarmlet.cli.wait.detached import wait_for_stack
+lazy from swarmlet.cli.wait.result import CommandResult, reporting
+lazy from swarmlet.client.work import CommandRecord
+lazy from swarmlet.compose import EXTENSION, host_settings
+lazy from swarmlet.compose.convert import convert
+lazy from swarmlet.compose.limits import read_file, read_stream
+lazy from swarmlet.compose.output import write
+lazy from swarmlet.compose.project import Project, Source, read, read_text
+lazy from swarmlet.compose.up.checkout.git import head_commit
+lazy from swarmlet.compose.up.loading.support import supported_keys
+lazy from swarmlet.compose.validation import validate
+lazy from swarmlet.control.validation.service_spec import validate_name
+lazy from swarmlet.rules.commands.records import stack_subject
 
 _STANDARD_INPUT = "-"
 _FILES = click.option(
@@ -107,8 +123,6 @@ def stack() -> None:
 @BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
 @click.pass_obj
 def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **flags: Any) -> None:
-    from swarmlet.cli.wait.result import reporting
-
     check_deploy_flags(flags)
     with reporting(flags) as result:
         _deploy_files(options, _stack_name(args[0]), files, flags, result)
@@ -124,18 +138,6 @@ def check_deploy_flags(flags: Mapping[str, Any]) -> None:
 def _deploy_files(
     options: GlobalOptions, name: str, files: Iterable[str], flags: Mapping[str, Any], result: CommandResult
 ) -> None:
-    from dataclasses import replace
-
-    from swarmlet.api.errors import InvalidArgument
-    from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack
-    from swarmlet.client.work import CommandRecord
-    from swarmlet.compose.convert import convert
-    from swarmlet.compose.limits import read_file
-    from swarmlet.compose.project import read
-    from swarmlet.compose.up.checkout.git import head_commit
-    from swarmlet.compose.validation import validate
-    from swarmlet.control.validation.service_spec import validate_name
-
     if flags["resolve_image"] not in RESOLUTIONS:
         raise CliError(f"Invalid option {flags['resolve_image']} for flag --resolve-image")
     try:
@@ -162,8 +164,6 @@ def _deploy_files(
 @rollback_flags
 @click.pass_obj
 def rollback(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
-    from swarmlet.cli.commands.stack.deploy import roll_back_stack
-
     roll_back_stack(options.connect(), _stack_name(args[0]), flags)
 
 
@@ -172,9 +172,6 @@ def rollback(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> 
 @click.pass_obj
 def wait(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> None:
     """Wait for the last deployment of a stack, and fail if it fails"""
-    from swarmlet.cli.wait.detached import wait_for_stack
-    from swarmlet.cli.wait.result import reporting
-
     with reporting(flags) as result:
         wait_for_stack(options.connect(), _stack_name(args[0]), flags, result)
 
@@ -187,8 +184,6 @@ def history(options: GlobalOptions, args: tuple[str, ...], template: str | None)
 
     "swarmlet stack rollback --steps" with a row's number undoes that deployment and all later ones.
     """
-    from swarmlet.cli.commands.stack.history import write_history
-
     write_history(options.connect(), _stack_name(args[0]), template)
 
 
@@ -197,10 +192,6 @@ def history(options: GlobalOptions, args: tuple[str, ...], template: str | None)
 @BoolFlag.option("--skip-interpolation", help="Skip interpolation and output only merged config")
 def config(files: tuple[str, ...], skip_interpolation: bool) -> None:
     """Outputs the final config file, after doing merges and interpolations"""
-    from swarmlet.compose.limits import read_file
-    from swarmlet.compose.output import write
-    from swarmlet.compose.project import read
-
     interpolated = not skip_interpolation
     project = read(*_sources(files), read_file, interpolated=interpolated)
     project.findings.check()
@@ -225,8 +216,6 @@ def ls(options: GlobalOptions, template: str | None) -> None:
 @click.pass_obj
 def ps(options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], **flags: Any) -> None:
     """List the tasks in the stack"""
-    from swarmlet.cli.output.tasks import write_tasks
-
     name = _stack_name(args[0])
     client = options.connect()
     tasks = client.find(pb.Task, *filters_of(filters), stack_filter(name))
@@ -246,8 +235,6 @@ def services(
     quiet: bool,
 ) -> None:
     """List the services in the stack"""
-    from swarmlet.cli.commands.service.group import write_services
-
     name = _stack_name(args[0])
     client = options.connect()
     stack_services = client.find(pb.Service, *filters_of(filters), stack_filter(name), status=not quiet)
@@ -263,10 +250,6 @@ def services(
 @click.pass_obj
 def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout: WaitTimeout | None) -> None:
     """Remove one or more stacks"""
-    from swarmlet.cli.commands.stack.remove import remove_stacks
-    from swarmlet.client.work import CommandRecord
-    from swarmlet.rules.commands.records import stack_subject
-
     names = [_stack_name(name) for name in args]
     client = options.connect()
     with ExitStack() as open_records:
@@ -282,9 +265,6 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
 
 def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:
     """Yields hints for settings that a stack ignores but `compose up` or the extension key supports."""
-    from swarmlet.compose import EXTENSION, host_settings
-    from swarmlet.compose.up.loading.support import supported_keys
-
     if keys := supported_keys(project.findings.ignored):
         yield f'"swarmlet compose up" carries out what a stack ignores: {", ".join(keys)}'
     if keys := sorted(project.findings.ignored & host_settings.FIELDS.keys()):
@@ -305,9 +285,6 @@ def _stack_name(text: str) -> str:
 
 def _sources(files: Iterable[str]) -> tuple[list[Source], Mapping[str, str], Path]:
     """Reads the Compose files; returns them, the environment, and the directory for relative paths."""
-    from swarmlet.compose.limits import read_file, read_stream
-    from swarmlet.compose.project import Source, read_text
-
     names = [name for text in files for name in text.split(",")]
     if not names:
         raise CliError("Specify a Compose file (with --compose-file)")

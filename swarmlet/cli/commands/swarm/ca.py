@@ -10,7 +10,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,13 +17,13 @@ from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.flags import quiet_flag
 from swarmlet.cli.values import DURATION, parse_positive_duration
 from swarmlet.cli.wait.timeout import may_be_left
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.util.textfile import decode
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.enum_names import word_of
+lazy from swarmlet.cli.output.screen import display_for
+lazy from swarmlet.client.client import Client
 
 POLL_SECONDS = 0.2
 """The interval at which the nodes are polled, as in Docker."""
@@ -160,8 +159,6 @@ def _issuer(info: pb.TLSInfo) -> tuple[bytes, bytes]:
 
 def _names(nodes: Sequence[pb.Node]) -> str:
     """Lists the first nodes as "hostname (state)", and counts the rest."""
-    from swarmlet.api.enum_names import word_of
-
     reported = [
         f"{n.description.hostname or n.id} ({word_of(pb.NodeState, n.status.state)})"
         for n in nodes[:WAITING_NAMES_MAX]
@@ -196,8 +193,6 @@ def _poll(client: Client) -> RotationProgress:
 
 def _watch(client: Client, *, quiet: bool) -> None:
     """Draws the progress until the rotation is over."""
-    from swarmlet.cli.output.screen import display_for
-
     display = display_for(quiet=quiet)
     has_bars = sys.stdout.isatty()
     for name in (_DIGEST, _CERTIFICATES, _ROOTS):

@@ -35,11 +35,19 @@ from swarmlet.cli.framework.flags import (
 from swarmlet.cli.values import (
     parse_uint32,
 )
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import availability_of, warn
 from swarmlet.util.textfile import decode, read_limited, read_small_file
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.enum_names import word_of
+lazy from swarmlet.cli.commands.context import select
+lazy from swarmlet.cli.commands.swarm.docker_import import read, recreate
+lazy from swarmlet.migration.engine import Engine
+lazy from swarmlet.migration.swarm import importer
+lazy from swarmlet.migration.swarm.move import requested_move
+lazy from swarmlet.provision.enroll import init_swarm
+lazy from swarmlet.provision.host import hosts_from
 
 MEMBERSHIP_SECONDS = 60.0
 """The timeout for creating a swarm on a slow host, and for joining one: neither is retried."""
@@ -172,11 +180,6 @@ def _init_host(
     options: GlobalOptions, text: str, request: pb.SwarmInitRequest, flags: dict[str, Any]
 ) -> None:
     """Installs Swarmlet on the ssh host `text`, creates a swarm there, and makes it the current context."""
-    from swarmlet.cli.commands.context import select
-    from swarmlet.migration.swarm.move import requested_move
-    from swarmlet.provision.enroll import init_swarm
-    from swarmlet.provision.host import hosts_from
-
     (host,) = hosts_from([text])
     if request.force_new_cluster:
         command = f"swarmlet -H {host.destination.url} swarm init --force-new-cluster"
@@ -233,8 +236,6 @@ def join(
     token_file: str | None,
 ) -> None:
     """Join a swarm as a node and/or manager"""
-    from swarmlet.api.enum_names import word_of
-
     request = pb.SwarmJoinRequest(
         token=_token(token, token_file),
         remote_address=args[0],
@@ -316,13 +317,7 @@ def import_docker(
     FILE has what "docker network inspect", "docker config inspect" and "docker service inspect" print, one
     after the other. Its services start at once, and their secrets must be there.
     """
-    from swarmlet.cli.commands.swarm.docker_import import read, recreate
-
     if args[0].startswith("ssh://"):
-        from swarmlet.migration.engine import Engine
-        from swarmlet.migration.swarm import importer
-        from swarmlet.provision.host import hosts_from
-
         manager = Engine(*hosts_from(args))
         if dry_run:
             importer.preview_import(manager)

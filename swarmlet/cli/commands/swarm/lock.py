@@ -7,20 +7,18 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
 
 import click
 
 from swarmlet.cli.framework.command import BoolFlag, Command
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, DaemonError
 from swarmlet.client.losses import Warnings
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
 from swarmlet.util.textfile import decode, read_small_file
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.wire import UNLOCK_KEY_NOT_STORED
+lazy from swarmlet.client.client import Client
 
 UNLOCK_SECONDS = 60.0
 """A manager reads all of its state before it answers."""
@@ -99,8 +97,6 @@ def warn_of_unstored_key(client: Client) -> None:
 
     Only the connected manager tells whether it has stored it. Of the others, their disks' faults are known.
     """
-    from swarmlet.api.wire import UNLOCK_KEY_NOT_STORED
-
     # The change is made, so the command must not fail any more.
     with suppress(CliError):
         deadline = time.monotonic() + KEY_STORED_SECONDS

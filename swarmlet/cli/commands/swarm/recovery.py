@@ -36,6 +36,7 @@ from swarmlet.rules.data.backup_coverage import mounted_volumes
 from swarmlet.rules.data.storage import claimable_names
 from swarmlet.rules.data.volumes import is_moving, is_path, volume_argument, volume_keys, written_volumes
 from swarmlet.rules.nodes.constraints import node_matches
+lazy from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0
@@ -150,8 +151,6 @@ def _recovery_of(options: GlobalOptions, hosts: Sequence[Host]) -> pb.Recovery:
 
 def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, settings: Settings) -> None:
     """Joins the hosts to the restored swarm, each with the role and labels of the nodes that it replaces."""
-    from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
-
     planned = {host.hostname: host for host in recovery.hosts}
     client = options.connect()
     for host in hosts:

@@ -9,9 +9,12 @@ from swarmlet.cli.commands.volume.restore import at_flag
 from swarmlet.cli.framework.command import Command, Flag
 from swarmlet.cli.framework.flags import advertise_flag, context_flag, data_path_flag, kernel_settings_flag
 from swarmlet.cli.values import DURATION, parse_positive_duration
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
+lazy from swarmlet.api import pb
+lazy from swarmlet.cli.commands.swarm.recovery import Settings, recover
+lazy from swarmlet.provision.host import hosts_from
+lazy from swarmlet.provision.repository import Repository
 
 
 @click.command("restore", cls=Command, usage="[OPTIONS] USER@HOST [USER@HOST...]")
@@ -44,10 +47,6 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> N
     volumes, and then starts the services. It ends with what it could not bring back. Schedules stay paused
     until "swarm resume". If it is interrupted, run it again.
     """
-    from swarmlet.cli.commands.swarm.recovery import Settings, recover
-    from swarmlet.provision.host import hosts_from
-    from swarmlet.provision.repository import Repository
-
     if not flags["repository"] or not flags["credentials_file"]:
         raise CliError("give the repository with --from, and its credentials with --credentials-file")
     repository = Repository.open(flags["repository"], flags["credentials_file"], flags["backup_image"])

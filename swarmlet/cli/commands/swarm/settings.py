@@ -24,9 +24,11 @@ from swarmlet.cli.values import (
     parse_positive_duration,
     parse_uint,
 )
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import set_given
+lazy from swarmlet.api import pb
+lazy from swarmlet.cli.commands.service.routes import update_proxies
+lazy from swarmlet.client.registry_auth import registry_auth
 
 
 def _parse_election_ticks(text: str) -> int:
@@ -212,8 +214,6 @@ def _set_proxies(cluster: pb.Cluster, flags: dict[str, Any]) -> None:
     """Applies the flags for the router's trusted proxies and the PROXY protocol."""
     added, removed = flags["router_trusted_proxy_add"], flags["router_trusted_proxy_rm"]
     if added or removed or flags["router_proxy_protocol"]:
-        from swarmlet.cli.commands.service.routes import update_proxies
-
         update_proxies(cluster.spec.router, added, removed)
         if flags["router_proxy_protocol"]:
             cluster.spec.router.proxy_protocol = flags["router_proxy_protocol"] == "on"
@@ -223,8 +223,6 @@ def _router_login(flags: dict[str, Any]) -> bytes:
     """Returns the registry credentials for --router-image, if --with-registry-auth is given."""
     if not flags["with_registry_auth"]:
         return b""
-    from swarmlet.client.registry_auth import registry_auth
-
     if not (image := flags["router_image"]):
         raise CliError("--with-registry-auth needs --router-image")
     if not (login := registry_auth(image)):

@@ -4,7 +4,8 @@ import codecs
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from datetime import UTC, datetime
 
 import click
 
@@ -13,14 +14,26 @@ from swarmlet.cli.commands.on_host import on_named_host
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.flags import advertise_flag, context_flag, kernel_settings_flag, template_flag
 from swarmlet.cli.output.format_template import Fields, Template
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
 from swarmlet.util.textfile import decode, read_small_file
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.enum_names import word_of
+lazy from swarmlet.api.networks import data_path_text
+lazy from swarmlet.api.pushed_images import PUSH_AGAIN
+lazy from swarmlet.ca import unlockkey
+lazy from swarmlet.cli.commands.context import select
+lazy from swarmlet.cli.commands.swarm.lock import get_unlock_key, read_unlock_key
+lazy from swarmlet.cli.images.resolve import list_images
+lazy from swarmlet.cli.output.files import check_output, is_stdout, output_file
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.node.backup import file_format
+lazy from swarmlet.node.backup import repair as repairs
+lazy from swarmlet.node.state.check import examine
+lazy from swarmlet.provision import enroll
+lazy from swarmlet.provision.host import hosts_from
+lazy from swarmlet.transport.ttrpc.blocking import CallFailed
 
 PASSPHRASE = "SWARMLET_BACKUP_PASSPHRASE"
 TRANSFER_SECONDS = 600.0
@@ -68,9 +81,6 @@ def backup(
     force: bool,
 ) -> None:
     """Save the state of the swarm in a file; on a manager"""
-    from swarmlet.cli.output.files import check_output, is_stdout, output_file
-    from swarmlet.node.backup import file_format
-
     (name,) = args
     flags = {"--insecure": insecure, "--unlock-key": unlock_key, "--passphrase-file": passphrase_file}
     given_flags = [flag for flag, value in flags.items() if value]
@@ -90,8 +100,6 @@ def backup(
 
 def _fetch(client: Client) -> tuple[pb.BackupHeader, bytes, list[str]]:
     """Streams a backup from the daemon; returns its header, state and warnings."""
-    from swarmlet.transport.ttrpc.blocking import CallFailed
-
     header, state = pb.BackupHeader(), bytearray()
     warnings: list[str] = []
     try:
@@ -124,8 +132,6 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> N
     With [user@]host[:port], it first installs Swarmlet there through ssh, and then makes the restored swarm
     the current context. To restore volumes too, see "swarm restore".
     """
-    from swarmlet.node.backup import file_format
-
     if len(args) == 1 and (flags["context"] or flags["no_kernel_settings"]):
         raise CliError("--context and --no-kernel-settings are for a host to install on: give USER@HOST")
     header, state = _open_backup(args[0], flags["passphrase_file"], flags["unlock_key_file"])
@@ -141,10 +147,6 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> N
             f"    swarmlet swarm join --token {response.worker_join_token} {response.join_address}\n"
         )
     else:
-        from swarmlet.cli.commands.context import select
-        from swarmlet.provision import enroll
-        from swarmlet.provision.host import hosts_from
-
         (host,) = hosts_from(args[1:])
         host.check()
         enroll.check_outside(host)
@@ -159,9 +161,6 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> N
 
 def _warn_of_pushed_images(client: Client) -> None:
     """Warns that the backup lacks the pushed images which services use."""
-    from swarmlet.api.pushed_images import PUSH_AGAIN
-    from swarmlet.cli.images.resolve import list_images
-
     for item in list_images(client):
         if item.services:
             click.echo(
@@ -175,10 +174,6 @@ def _open_backup(
     name: str, passphrase_file: str | None, unlock_key_file: str | None
 ) -> tuple[pb.BackupHeader, bytes]:
     """Returns the file's header and its decrypted state."""
-    from swarmlet.ca import unlockkey
-    from swarmlet.cli.commands.swarm.lock import read_unlock_key
-    from swarmlet.node.backup import file_format
-
     if name == "-" and sys.stdin.isatty():
         raise CliError("standard input is a terminal: name a file, or redirect")
     try:
@@ -207,11 +202,6 @@ _manager_unlock_key_flag = click.option(
 @on_named_host
 def check(state_dir: Path, unlock_key_file: str | None) -> int:
     """Verify the state directory of a daemon that is stopped; repair nothing"""
-    from datetime import UTC, datetime
-
-    from swarmlet.cli.commands.swarm.lock import read_unlock_key
-    from swarmlet.node.state.check import examine
-
     is_damaged = False
     try:
         for finding in examine(
@@ -237,11 +227,6 @@ def repair(state_dir: Path, reset: bool, force_new_cluster: bool, unlock_key_fil
 
     The node keeps its id and its tasks. The old files stay in the state directory.
     """
-    from datetime import UTC, datetime
-
-    from swarmlet.cli.commands.swarm.lock import read_unlock_key
-    from swarmlet.node.backup import repair as repairs
-
     if reset == force_new_cluster:
         raise CliError(
             "choose one: --reset if other managers have the swarm's state, --force-new-cluster if none has"
@@ -254,9 +239,6 @@ def repair(state_dir: Path, reset: bool, force_new_cluster: bool, unlock_key_fil
 
 
 def _current_unlock_key(client: Client) -> bytes:
-    from swarmlet.ca import unlockkey
-    from swarmlet.cli.commands.swarm.lock import get_unlock_key
-
     key = get_unlock_key(client)
     if not key:
         raise CliError(
@@ -293,8 +275,6 @@ def read_passphrase(file: str | None, *, is_new: bool) -> str:
 @click.pass_obj
 def info(options: GlobalOptions, template: str | None) -> None:
     """Display information about this daemon and its swarm"""
-    from swarmlet.api.enum_names import word_of
-
     client = options.connect()
     response = client.read(client.local.Info, pb.SwarmInfoRequest())
     state = word_of(pb.LocalNodeState, response.local_node_state)
@@ -365,8 +345,6 @@ def _print_swarm(response: pb.SwarmInfoResponse) -> None:
             click.echo(" Notifications: on")
     click.echo(f" Node Address: {response.node_addr}")
     if response.HasField("data_path"):
-        from swarmlet.api.networks import data_path_text
-
         click.echo(f" Data Path Address: {data_path_text(response.data_path)}")
     click.echo(" Manager Addresses:")
     for manager in sorted(response.managers, key=lambda m: str(m.address)):

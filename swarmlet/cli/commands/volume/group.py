@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,13 +16,15 @@ from swarmlet.cli.framework.completion import by_position, names
 from swarmlet.cli.framework.flags import filter_flag, format_flag, template_flag
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.values import format_size
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, print_each, warn
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.docker_json import to_docker
+lazy from swarmlet.backups.jobs import service_job
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.rules.data.backup_coverage import VOLUMES_SHOWN_MAX, saved_volumes, unsaved_volumes
+lazy from swarmlet.rules.data.volumes import SHARED, is_moving
 
 _HEADERS = {
     "Name": "VOLUME NAME",
@@ -91,9 +93,6 @@ def _copy(volume: pb.Volume, *, has_others: bool) -> str:
 
 def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     """Returns, by volume name, the state of its backup, or "none" if it needs one and has none."""
-    from swarmlet.backups.jobs import service_job
-    from swarmlet.rules.data.backup_coverage import VOLUMES_SHOWN_MAX, saved_volumes, unsaved_volumes
-
     services = client.find(pb.Service)
     unsaved = unsaved_volumes(services, volumes, client.find(pb.Node))
     states = {name: "none" for names in unsaved.values() for name in names}
@@ -134,8 +133,6 @@ def _services(listed_volume: pb.Volume) -> str:
 
 def _claim(listed_volume: pb.Volume) -> str:
     """Returns the CLAIM column: whether the volume is pinned or moving, and whether its last move failed."""
-    from swarmlet.rules.data.volumes import SHARED, is_moving
-
     if not listed_volume.HasField("claim"):
         return ""
     claim = listed_volume.claim
@@ -150,8 +147,6 @@ def _claim(listed_volume: pb.Volume) -> str:
 @click.pass_obj
 def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str | None) -> None:
     """Display detailed information on one or more volumes"""
-    from swarmlet.api.docker_json import to_docker
-
     sizes: Callable[[Client], dict[tuple[str, str], int]] = cache(_sizes)
 
     def fetch(client: Client, name: str) -> dict[str, Any]:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -14,16 +14,15 @@ from swarmlet.cli.framework.completion import files, for_flag, names
 from swarmlet.cli.framework.flags import quiet_flag
 from swarmlet.cli.values import format_size
 from swarmlet.cli.wait.timeout import wait_timeout_flag
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError, DaemonError
 from swarmlet.client.losses import Warnings
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
 from swarmlet.client.upload import Upload
 from swarmlet.util.quantities import parse_moment
-
-if TYPE_CHECKING:
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.rules.data.volumes import SHARED, VolumeKey, is_moving, volume_argument
 
 type Responses = Generator[pb.RestoreVolumeResponse]
 
@@ -239,8 +238,6 @@ def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb
 
     Any leader finishes a move that has begun. Raises CliError on timeout.
     """
-    from swarmlet.rules.data.volumes import is_moving
-
     started_at = time.monotonic()
     while (waited_seconds := time.monotonic() - started_at) < MOVE_TIMEOUT_SECONDS:
         claims = [
@@ -298,8 +295,6 @@ def _print_result(result: pb.RestoreVolumeResponse, replica: int, *, is_serving:
 
 def _return_command(copy: pb.Volume, result: pb.RestoreVolumeResponse, replica: int) -> str:
     """Returns the `volume` subcommand that undoes the restore by switching back to the kept copy."""
-    from swarmlet.rules.data.volumes import SHARED, VolumeKey, volume_argument
-
     replica = replica or SHARED
     if copy.name in result.volumes:
         return f"claim --force {volume_argument(VolumeKey(copy.name, replica))} {copy.hostname}"

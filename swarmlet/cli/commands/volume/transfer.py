@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -11,16 +11,19 @@ from swarmlet.cli.framework.completion import by_position, files, for_flag, name
 from swarmlet.cli.framework.flags import Flags, quiet_flag
 from swarmlet.cli.values import format_size
 from swarmlet.cli.wait.timeout import may_be_left, wait_timeout_flag
-from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
 from swarmlet.client.upload import Upload
 from swarmlet.convergence.timeout import WaitTimeout
-
-if TYPE_CHECKING:
-    from swarmlet.cli.output.screen import Display
-    from swarmlet.client.client import Client
+lazy from swarmlet.api import pb
+lazy from swarmlet.api.updatestate import PAUSED
+lazy from swarmlet.cli.output.files import check_output, output_file
+lazy from swarmlet.cli.output.screen import Display, display_for
+lazy from swarmlet.cli.wait.progress import wait_for_services
+lazy from swarmlet.client.client import Client
+lazy from swarmlet.client.losses import Warnings
+lazy from swarmlet.rules.data.volumes import is_moving
 
 replica_flag = click.option(
     "--replica",
@@ -50,8 +53,6 @@ def write_export(
     options: GlobalOptions, rpc: str, request: pb.ExportVolumeRequest | pb.ExportDumpRequest, output: str
 ) -> None:
     """Writes the data that the rpc streams to a file, or to standard output. Raises CliError."""
-    from swarmlet.cli.output.files import check_output, output_file
-
     check_output(output, overwrite=True)
     client = options.connect()
     has_begun = is_done = False
@@ -110,8 +111,6 @@ def move(
     fails, no volume moves, and the tasks start again where they were. If other volumes have to move too, or
     cannot, or NODE may be unable to get an image, the command says so first, and asks at a terminal.
     """
-    from swarmlet.cli.output.screen import display_for
-
     if cancel == (len(args) == 2):
         raise CliError("give either the node to move to, or --cancel")
     name, node = (*args, "")[:2]
@@ -143,8 +142,6 @@ def move(
 
 def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeResponse:
     """Starts or cancels a volume move, after the user has confirmed its side effects. Raises CliError."""
-    from swarmlet.client.losses import Warnings
-
     warnings = Warnings()
     while True:
         response: pb.MoveVolumeResponse = [*client.stream(client.control.MoveVolume, lambda: request)][-1]
@@ -176,9 +173,6 @@ def _report_move(claims: Sequence[pb.VolumeClaim]) -> None:
 
 def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout | None, quiet: bool) -> None:
     """Waits until the services of a volume that was moved or restored run again."""
-    from swarmlet.api.updatestate import PAUSED
-    from swarmlet.cli.wait.progress import wait_for_services
-
     services = [
         service
         for service in client.find(pb.Service)
@@ -191,8 +185,6 @@ def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout
 
 def _follow_move(client: Client, begun: pb.MoveVolumeResponse, display: Display) -> list[pb.VolumeClaim]:
     """Shows the move's progress; returns its claims once it has ended."""
-    from swarmlet.rules.data.volumes import is_moving
-
     claims_by_id: dict[str, pb.VolumeClaim] = {}
     for response in client.stream(client.control.Watch, lambda: pb.WatchRequest(kinds=["volume_claim"])):
         for claim in (event.object.volume_claim for event in response.events):

@@ -15,8 +15,9 @@ from unittest import mock
 from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
+from swarmlet.cli.commands import node_install
 from swarmlet.cli.commands.compose import import_steps
-from swarmlet.cli.commands.network import diagnose
+from swarmlet.cli.commands.swarm import recovery
 from swarmlet.client.errors import failures_of
 from swarmlet.client.remote import session
 from swarmlet.control.base import ControlBase
@@ -165,7 +166,8 @@ class Trial:
                 mock.patch.object(self.world, "crash", count_boot),
                 mock.patch.object(session, "share", lambda _: None),
                 mock.patch.object(enroll, "parallel_failures_of", failures_of),
-                mock.patch.object(diagnose, "diagnose_new_nodes", lambda _: True),
+                mock.patch.object(node_install, "diagnose_new_nodes", lambda _: True),
+                mock.patch.object(recovery, "diagnose_new_nodes", lambda _: True),
                 mock.patch.object(import_steps, "OldServer", _OldServer),
             ):
                 stack.enter_context(patch)

@@ -31,7 +31,7 @@ async def test_the_command_advised_for_a_refused_registry_login_starts_the_tasks
     await run(operator, "service update -d --no-resolve-image --image ok:2 web")
 
     (command,) = re.findall(r'"swarmlet (service update [^"]*)"', await later_status(operator))
-    with mock.patch("swarmlet.client.registry_auth.registry_auth", return_value=b"renewed"):
+    with mock.patch("swarmlet.cli.commands.service.change.registry_auth", return_value=b"renewed"):
         await run(operator, command)
 
     assert [task.spec.container_spec.image for task in containers(operator)] == ["ok:2"]

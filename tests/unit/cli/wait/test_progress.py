@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.output import screen
 from swarmlet.cli.output.screen import Display
 from tests.unit.cli.cluster import Cluster
 from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, lines, service
@@ -66,7 +65,7 @@ def test_an_interrupted_ca_rotation_exits_with_130_and_says_that_it_continues(
         def show(self, name: str, text: str, **options: Any) -> None:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(screen, "display_for", lambda quiet: Interrupting())
+    monkeypatch.setattr("swarmlet.cli.commands.swarm.ca.display_for", lambda quiet: Interrupting())
 
     result = daemon.run("swarm", "ca", "--rotate")
 

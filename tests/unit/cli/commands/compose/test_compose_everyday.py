@@ -232,7 +232,10 @@ def test_completion_offers_the_services_of_the_files(cluster):
 def test_build_builds_the_named_service_and_pushes_nothing(cluster, monkeypatch):
     write(Path(), {"compose.yaml": BUILDS})
     calls = []
-    monkeypatch.setattr(build, "build_images", lambda _, stack, given: calls.append((stack.builds, given)))
+    monkeypatch.setattr(
+        "swarmlet.cli.commands.compose.group.build_images",
+        lambda _, stack, given: calls.append((stack.builds, given)),
+    )
 
     assert cluster.run("compose", "build", "--no-cache", "tool").exit_code == 0
 

@@ -8,7 +8,6 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.wire import UNLOCK_KEY_NOT_STORED
 from swarmlet.cli.commands.swarm import lock
-from swarmlet.client import pb as pb_of_commands
 from swarmlet.client.errors import CliError
 from swarmlet.client.losses import Warnings
 from swarmlet.provision import promotion
@@ -246,7 +245,7 @@ def test_promote_fails_if_another_command_demotes_the_node_meanwhile(
         return await_promotion(client, node_id)
 
     await_promotion = promotion.await_promotion
-    monkeypatch.setattr(promotion, "await_promotion", demote_first)
+    monkeypatch.setattr("swarmlet.cli.commands.node.await_promotion", demote_first)
 
     result = cluster.run("node", "promote", "two")
 
@@ -354,7 +353,7 @@ def test_a_command_interrupted_before_printing_a_new_unlock_key_says_how_to_get_
     cluster, monkeypatch, line, failure
 ):
     cluster.cluster.spec.encryption_config.auto_lock_managers = "rotate" in line
-    monkeypatch.setattr(pb_of_commands, "GetUnlockKeyRequest", mock.Mock(side_effect=failure))
+    monkeypatch.setattr(pb, "GetUnlockKeyRequest", mock.Mock(side_effect=failure))
 
     result = cluster.run("swarm", *line.split())
 
