@@ -9,12 +9,11 @@ import gzip
 import json
 import posixpath
 import shutil
-import subprocess
 import tarfile
 import tempfile
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from compression import zstd
 from dataclasses import dataclass
 from functools import partial
 from typing import IO, Final
@@ -26,7 +25,16 @@ from swarmlet.registry.image_layout import LayerFile, archive_end, digest_of, he
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
-_DAMAGED: Final = (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, KeyError, TypeError)
+_DAMAGED: Final = (
+    tarfile.TarError,
+    gzip.BadGzipFile,
+    zlib.error,
+    zstd.ZstdError,
+    EOFError,
+    ValueError,
+    KeyError,
+    TypeError,
+)
 
 
 @dataclass(frozen=True)
@@ -121,14 +129,14 @@ class SavedImage:
         """Decompresses a zstd layer into a temporary file: not all engines read zstd."""
         plain = tempfile.TemporaryFile()  # noqa: SIM115 - it lives as long as its layer
         try:
-            with subprocess.Popen(["zstd", "-dcqq"], stdin=subprocess.PIPE, stdout=plain) as zstd:
-                assert zstd.stdin is not None
-                with suppress(BrokenPipeError), zstd.stdin:
-                    shutil.copyfileobj(self._open(path), zstd.stdin)
-        except FileNotFoundError:
-            raise CliError(f"image {self._name} has a layer in zstd: install the program zstd here") from None
-        if zstd.returncode:
-            raise ValueError(f"zstd cannot unpack {path}, or {tempfile.gettempdir()} is full")
+            with zstd.ZstdFile(self._open(path)) as layer:
+                shutil.copyfileobj(layer, plain)
+            plain.flush()
+        except OSError as error:
+            raise CliError(
+                f"cannot unpack a layer of image {self._name} in {tempfile.gettempdir()}: {error.strerror}; "
+                "set TMPDIR to a directory with more room"
+            ) from None
         return plain
 
     def _open(self, path: str) -> IO[bytes]:

@@ -4,9 +4,11 @@ import gzip
 import hashlib
 import io
 import json
-import shutil
-import subprocess
 import tarfile
+import tempfile
+from compression import zstd
+from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -92,7 +94,8 @@ def test_an_archive_that_lacks_a_layer_is_refused():
     [
         ({"manifest.json": b"[{"}, "damaged archive"),
         (containerd(BASE, compress=lambda data: gzip.compress(data)[:-12]), "damaged archive"),
-        (containerd(BASE, compress=lambda data: b"\x28\xb5\x2f\xfd" + data), "zstd"),
+        (containerd(BASE, compress=lambda data: b"\x28\xb5\x2f\xfd" + data), "damaged archive"),
+        (containerd(BASE, compress=lambda data: zstd.compress(data)[:-4]), "damaged archive"),
     ],
 )
 def test_an_archive_that_cannot_be_read_is_refused(files, reason):
@@ -100,12 +103,14 @@ def test_an_archive_that_cannot_be_read_is_refused(files, reason):
         variant_of(files)
 
 
-@pytest.mark.skipif(not shutil.which("zstd"), reason="needs zstd")
-def test_zstd_layers_are_sent_like_other_layers(monkeypatch):
-    files = containerd(BASE, APPLICATION, compress=lambda data: subprocess.check_output(["zstd"], input=data))
+def test_zstd_layers_are_sent_like_other_layers():
+    files = containerd(BASE, APPLICATION, compress=zstd.compress)
 
     assert written(files, 0) == written(classic(BASE, APPLICATION), 0)
 
-    monkeypatch.setenv("PATH", "")
-    with pytest.raises(CliError, match="install the program zstd"):
-        variant_of(files)
+
+def test_a_zstd_layer_without_room_to_unpack_it_names_the_temporary_directory(monkeypatch):
+    monkeypatch.setattr(tempfile, "TemporaryFile", partial(Path("/dev/full").open, "w+b", buffering=0))
+
+    with pytest.raises(CliError, match="No space left on device; set TMPDIR"):
+        variant_of(containerd(BASE, compress=zstd.compress))
