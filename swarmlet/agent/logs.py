@@ -94,7 +94,6 @@ class LogPublisher:
             while True:
                 # A runtime that is not running makes the reads fail, with a better reason.
                 with suppress(SwarmletError):
-                    # Python 3.11's wait_for loses a cancellation that arrives as the ping returns.
                     async with asyncio.timeout(PING_SECONDS):
                         await self._runtime.ping()
                 await asyncio.sleep(PING_SECONDS)

@@ -82,7 +82,7 @@ def record(files: Sequence[str], sources: Sequence[str], jobs: int) -> list[Reco
 def choose(mutant: Mutant, tests: Sequence[RecordedTest], seconds: float) -> list[RecordedTest]:
     """Returns the quickest tests that run the mutant's line, and then its function, for `seconds` in all.
 
-    The line alone is not enough: Python 3.11 reports no lines of a coroutine after it has caught a timeout.
+    The line alone is not enough: Python reports none for some, such as those within a tuple of constants.
     """
     in_file = [test for test in tests if mutant.path in test.lines]
     in_function = [test for test in in_file if not mutant.function.isdisjoint(test.lines[mutant.path])]

@@ -347,7 +347,6 @@ async def run_briefly(
     loop.add_reader(pipe.fileno(), read)
     try:
         if record is not None:
-            # Python 3.11's wait_for loses a cancellation that arrives as the check ends.
             async with asyncio.timeout(timeout_seconds):
                 await procfs.has_ended(record)
     except TimeoutError:

@@ -44,8 +44,7 @@ _TOKEN = re.compile(
     )""",
     re.VERBOSE,
 )
-# The pattern is unambiguous: a node parses what users write, and must not backtrack at length. Only sets of
-# characters are possessive, since groups that are do not match in Python 3.11.2, which is Debian 12's.
+# The pattern is unambiguous: a node parses what users write, and must not backtrack at length.
 _ACTION = re.compile(
     r"""\{\{(?P<left>-(?=\s))?(?:
       \s*+/\*[^*]*+(?:\*(?!/)[^*]*+)*\*/\s*+(?P<end_of_note>-)?

@@ -90,7 +90,6 @@ class Terminal:
                 mock.patch.object(client.Address, "_age_of", lambda *_: None),
                 mock.patch.object(client.Address, "failure", lambda _: ("", 0.0)),
                 mock.patch.object(distribution, "look_up", self._look_up),
-                mock.patch.object(functools.cached_property, "__get__", _get_without_lock),
                 # For operation ids, from which the ids of objects follow.
                 mock.patch.object(os, "urandom", random.Random(self._world.rng.random()).randbytes),
                 mock.patch.dict(os.environ, environment),
@@ -139,11 +138,6 @@ def _main(words: list[str]) -> Result:
     except SystemExit as end:
         texts = [cast(io.BytesIO, stream.buffer).getvalue().decode() for stream in (stdout, stderr)]
         return Result(int(end.code or 0), *texts)
-
-
-def _get_without_lock(self: functools.cached_property[Any], instance: object, _owner: object = None) -> Any:
-    """Python 3.11 has one lock for all instances. A command that waits with it would block the manager."""
-    return self if instance is None else vars(instance).setdefault(self.attrname, self.func(instance))
 
 
 @functools.cache
