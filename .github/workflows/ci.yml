@@ -1,4 +1,4 @@
-# `quick-tier` and `suites` together run what `.ci/run` runs without arguments. The others cover servers' Python, and a new user's first steps.
+# `quick-tier` and `suites` together run what `.ci/run` runs without arguments. The others cover a new user's first steps.
 name: CI
 
 on:
@@ -18,12 +18,6 @@ jobs:
     uses: ./.github/workflows/job.yml
     with:
       command: bash .ci/run --first
-  oldest-python:
-    uses: ./.github/workflows/job.yml
-    with:
-      command: >-
-        apt-get install -y -qq --no-install-recommends python3-venv &&
-        bash -c "$(grep -m 1 '&& tools/check.sh$' README.md)"
   suites:
     strategy:
       fail-fast: false
@@ -43,11 +37,6 @@ jobs:
       command: bash .ci/run --rest ${{ matrix.suites }}
   # As the runner's own user, who is not root, and is in the group docker.
   demo:
-    strategy:
-      fail-fast: false
-      matrix:
-        # Ubuntu's own, the oldest that is supported, and the newest release.
-        python: [system, "3.11", "3.x"]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
@@ -55,11 +44,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      - if: matrix.python != 'system'
-        uses: actions/setup-python@v5
+      - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
-          check-latest: true
+          python-version-file: .python-version
       - name: Run the demo as README.md has it
         run: |
           demo=$(grep -m 1 '&& .venv/bin/swarmlet lab demo$' README.md)

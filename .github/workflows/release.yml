@@ -17,6 +17,9 @@ jobs:
           # The version counts the commits.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       - name: Build the wheel, and check its metadata
         run: |
           python3 -m venv "$RUNNER_TEMP/tools"

@@ -36,6 +36,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends nginx
       - run: python3 -m venv .venv && .venv/bin/pip install -q -c requirements.lock -e '.[dev]'
       - run: |
