@@ -1,6 +1,6 @@
 """A long run against one target: child processes that may die, and what they found.
 
-A child fuzzes until its time is over. With atheris (in the `dev` extra) coverage of
+A child fuzzes until its time is over. If atheris is installed, coverage of
 `swarmlet` decides which inputs are worth going on from; without it, chance. A child
 that crashes, hangs or runs out of memory leaves the input it died of and is followed
 by another.

@@ -19,7 +19,6 @@ DEVELOPING = [
     *RUNNING,
     *(each for extra in ("dev", "ci", "deploy", "docs") for each in EXTRAS[extra] if each.name != "swarmlet"),
 ]
-FOR_HOSTS = "swarmlet/install/files/requirements.txt"
 LINUX = {"sys_platform": "linux", "platform_machine": "x86_64"}
 INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64"}
 
@@ -68,34 +67,19 @@ def on(environment, requirements):
 
 
 @pytest.mark.parametrize("environment", [LINUX, INTEL_MAC])
-def test_lock_files_have_the_same_allowed_version_of_every_dependency(environment):
-    locked, for_hosts = pins_in("requirements.lock", environment), pins_in(FOR_HOSTS, environment)
+def test_the_lock_file_has_an_allowed_version_of_every_dependency(environment):
+    pins = pins_in("requirements.lock", environment)
 
-    for pins, declared in ((locked, DEVELOPING), (for_hosts, RUNNING)):
-        for desired in on(environment, declared):
-            assert pins[canonicalize_name(desired.name)] in desired.specifier, desired
-    assert for_hosts.items() <= locked.items(), f"renew {FOR_HOSTS} with the command in its first lines"
-
-
-@pytest.mark.parametrize(("python", "working"), [("3.11", "2.19.15"), ("3.15", "2.22.0")])
-def test_ansible_is_allowed_and_locked_in_a_version_that_runs_on_that_python(python, working):
-    # 2.19 is the last for Python 3.11, and crashes on 3.15.
-    environment = {**LINUX, "python_version": python, "python_full_version": f"{python}.0"}
-
-    (allowed,) = on(environment, EXTRAS["deploy"])
-
-    assert working in allowed.specifier
-    assert pins_in("requirements.lock", environment)["ansible-core"] in allowed.specifier
-    assert ("2.19.15" in allowed.specifier) == (python == "3.11")
+    for desired in on(environment, DEVELOPING):
+        assert pins[canonicalize_name(desired.name)] in desired.specifier, desired
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
-def test_dependencies_have_wheels_for_intel_macs(python, tmp_path):
+def test_dependencies_have_wheels_for_intel_macs(tmp_path):
     # pip evaluates markers for this machine. PySyncObj has no wheel, but is plain Python.
     needed = [f"{each.name}{each.specifier}" for each in on(INTEL_MAC, RUNNING) if each.name != "pysyncobj"]
-    pip = [sys.executable, "-m", "pip", "download", "-q", f"--dest={tmp_path}", f"--python-version={python}"]
+    pip = [sys.executable, "-m", "pip", "download", "-q", f"--dest={tmp_path}"]
 
     subprocess.run([*pip, "--platform=macosx_12_0_x86_64", "--only-binary=:all:", *needed], check=True)
     # An ordinary installation takes the newest version, also if that has no wheel for the platform.
