@@ -33,7 +33,7 @@ class _EndOfHistory:
     """With follow, the queue marker after all lines that existed when the subscription began."""
 
 
-_Lines = asyncio.Queue[pb.LogLine | str | _EndOfHistory | None]
+type _Lines = asyncio.Queue[pb.LogLine | str | _EndOfHistory | None]
 """A queue of log lines. A string says why logs cannot be read, and None ends the stream."""
 
 log = structlog.get_logger(__name__)
@@ -94,7 +94,6 @@ class LogPublisher:
             while True:
                 # A runtime that is not running makes the reads fail, with a better reason.
                 with suppress(SwarmletError):
-                    # Python 3.11's wait_for loses a cancellation that arrives as the ping returns.
                     async with asyncio.timeout(PING_SECONDS):
                         await self._runtime.ping()
                 await asyncio.sleep(PING_SECONDS)

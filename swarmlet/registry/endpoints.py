@@ -19,7 +19,7 @@ from swarmlet.util.enginesettings import DIRECTORY, EngineSettings
 _HUB_HOST = "registry-1.docker.io"
 _LOOPBACK_NETWORKS = ("127.0.0.0/8", "::1/128")
 
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+type Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 @dataclass(frozen=True)
