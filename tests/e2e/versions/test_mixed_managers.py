@@ -29,7 +29,8 @@ def test_old_followers_store_what_a_new_leader_accepts_and_can_become_leader(dae
         )
 
     while (name := new.until(leader, "a leader")) != "manager1":
-        daemons.stop(name)
+        # A leader that stops hands over to the lowest node id, which may never be the new one's.
+        daemons.kill(name)
         new.until(lambda name=name: leader() not in ("", name), "another leader")
         daemons.ready(name, build=released)
 
