@@ -5,10 +5,10 @@
   hosts: managers:workers
   become: true
   pre_tasks:
-    - name: Check the hosts before anything changes
+    - name: Check the hosts before anything changes, and put the release on new ones
       ansible.builtin.include_role:
         name: swarmlet
-        tasks_from: python
+        tasks_from: prepare
   roles:
     - docker
     - swarmlet

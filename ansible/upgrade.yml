@@ -1,27 +1,22 @@
 ---
-# Every node to the release of this checkout, or to swarmlet_version, in the order and with the safeguards of
-# `swarmlet node upgrade`, whose code decides. -e swarmlet_drain=false leaves all tasks where they are, since
-# they outlive the daemon. After a failure, run it again.
+# Every node to the release of this checkout, in the order and with the safeguards of `swarmlet node upgrade`,
+# whose code decides. -e swarmlet_drain=false leaves all tasks where they are, since they outlive the daemon.
+# After a failure, run it again.
 - name: Put the release beside the running one, and see whose turn comes when
   hosts: managers:workers
   become: true
   any_errors_fatal: true
   tasks:
-    - name: Find hosts where Swarmlet does not start
-      ansible.builtin.include_role:
-        name: swarmlet
-        tasks_from: starts
-
     - name: Put the release on the hosts
       ansible.builtin.include_role:
         name: swarmlet
-        tasks_from: release
+        tasks_from: distribute
 
-    - name: Bring those hosts back
+    - name: Bring back the hosts whose daemon is dead
       ansible.builtin.include_role:
         name: swarmlet
         tasks_from: reinstall
-      when: swarmlet_is_broken
+      when: swarmlet_host.broken is defined
 
     - name: Put the nodes in order
       ansible.builtin.include_role:

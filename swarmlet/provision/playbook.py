@@ -16,9 +16,11 @@ from swarmlet.client.contexts import default_host
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.work import CommandRecord
+from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.overlay_filter import turn_on_overlay_filter
 from swarmlet.provision.rolling import RollingRestart
 from swarmlet.provision.versions import refuse_downgrade, refuse_old_nodes
+from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.commands.records import is_begun
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
@@ -40,18 +42,21 @@ def main() -> None:
 @click.pass_context
 def steps(context: click.Context, timeout: float) -> None:
     """The steps of an upgrade, in their order: plan, and then begin and finish for each node."""
-    context.obj = RollingRestart(GlobalOptions(default_host(), _REQUEST_TIMEOUT_SECONDS), timeout)
+    context.obj = timeout
 
 
 @steps.command()
 @click.argument("hosts", type=lambda text: json.loads(base64.b64decode(text)))
 @click.pass_obj
-def plan(restart: RollingRestart, hosts: list[dict[str, str]]) -> None:
+def plan(timeout: float, hosts: list[dict[str, str]]) -> None:
     """Prints the names of the hosts that are due, in order, as JSON. Changes nothing.
 
     HOSTS is JSON in base64, which Ansible's templates and the shell leave alone. Each host has its `name`,
-    its `node`'s id, the new `version`, `is_current` and `may_downgrade`.
+    its `node`'s id, the new `version`, `is_current`, `is_reinstalled` and `may_downgrade`.
     """
+    if reinstalled := [host for host in hosts if host["is_reinstalled"]]:
+        wait_until(lambda: _why_not_back(reinstalled), timeout)
+    restart = RollingRestart(_options(), timeout)
     nodes = {node.id: node for node in restart.client.find(pb.Node)}
     refuse_old_nodes([*nodes.values()])
     if unknown_hosts := [host["name"] for host in hosts if host["node"] not in nodes]:
@@ -70,8 +75,9 @@ def plan(restart: RollingRestart, hosts: list[dict[str, str]]) -> None:
 @click.argument("node_id")
 @click.option("--drain", type=bool, required=True)
 @click.pass_obj
-def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
+def begin(timeout: float, node_id: str, drain: bool) -> None:
     """Returns when the node's daemon may be restarted."""
+    restart = RollingRestart(_options(), timeout)
     node = restart.client.get(pb.Node, node_id)
     with _open_upgrade_record(restart, node) as record:
         record.begin([node_id])
@@ -86,12 +92,31 @@ def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
 @click.argument("node_id")
 @click.argument("version")
 @click.pass_obj
-def finish(restart: RollingRestart, node_id: str, version: str) -> None:
+def finish(timeout: float, node_id: str, version: str) -> None:
     """Returns when the node and the services are back."""
+    restart = RollingRestart(_options(), timeout)
     with _open_upgrade_record(restart, restart.client.get(pb.Node, node_id)) as record:
         record.begin([node_id], is_quiet=True)
         restart.finish(node_id, _Progress(), version)
     turn_on_overlay_filter(restart.client, version)
+
+
+def _options() -> GlobalOptions:
+    return GlobalOptions(default_host(), _REQUEST_TIMEOUT_SECONDS)
+
+
+def _why_not_back(hosts: list[dict[str, str]]) -> str:
+    """Returns why the nodes of reinstalled hosts are not Ready with their new version; empty if they are."""
+    try:
+        nodes = {node.id: node for node in _options().connect().find(pb.Node)}
+    except CliError as error:
+        # Managers that have just started may not have a leader yet.
+        return f"{error}\nIt is still so"
+    for host in hosts:
+        node = nodes.get(host["node"])
+        if node is not None and (why_not_ready(node) or node.description.swarmlet_version != host["version"]):
+            return f"{host['name']} is not Ready with the new version"
+    return ""
 
 
 def _open_upgrade_record(restart: RollingRestart, node: pb.Node) -> CommandRecord:
@@ -112,3 +137,7 @@ class _Progress:
             yield
         except CliError as error:
             raise CliError(f'failed at the step "{what}": {error}') from None
+
+
+if __name__ == "__main__":
+    main()

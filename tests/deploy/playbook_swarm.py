@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
@@ -15,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.machines import Machines, machines_in_memory
-from tests.deploy.wheels import pack_requirements
 from tests.engine.engine import root_file_system
 
 ANSIBLE = Path(__file__).parents[2] / "ansible"
 PLAYBOOK = Path(sys.executable).with_name("ansible-playbook")
+REQUEST_TIMEOUT_SECONDS = 10.0
 
 
 def why_not(*programs: str) -> str | None:
@@ -52,18 +53,17 @@ class AnsibleSwarm:
             "ansible_ssh_common_args": "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null",
             "swarmlet_address": "{{ ansible_host }}",
             "swarmlet_daemon_flags": ["--metrics-addr={{ ansible_host }}:9323"],
-            "swarmlet_find_links": "/srv/wheels",
             "swarmlet_kernel_settings": False,
         }
         self._inventory.write_text(json.dumps({"all": {"children": groups, "vars": settings}}))
 
-    def play(self, name: str, *options: str, status: int = 0) -> str:
-        """Runs a playbook of ansible/, or one that is named by its whole path, with all that it could say of
-        its tasks; returns what it wrote.
-        """
+    def play(self, name: str, *options: str, status: int = 0, checkout: Path = ANSIBLE.parent) -> str:
+        """Runs a playbook of the checkout, or one at an absolute path; returns its verbose output."""
+        playbooks = checkout / "ansible"
         done = subprocess.run(
-            [PLAYBOOK, "-vvv", "-i", self._inventory, ANSIBLE / f"{name}.yml", *options],
-            env={**os.environ, "ANSIBLE_CONFIG": str(ANSIBLE / "ansible.cfg")},
+            [PLAYBOOK, "-vvv", "-i", self._inventory, playbooks / f"{name}.yml", *options],
+            env={**os.environ, "ANSIBLE_CONFIG": str(playbooks / "ansible.cfg")},
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             check=False,
@@ -98,6 +98,15 @@ class AnsibleSwarm:
     def containers(self, node: str) -> set[str]:
         return set(self.machines.run(node, "docker", "ps", "--quiet", "--no-trunc").split())
 
+    def release(self, node: str) -> str:
+        """Returns the name of the release that is selected there."""
+        return Path(self.machines.run(node, "readlink", "/opt/swarmlet/current").strip()).name
+
+    def traces(self, node: str) -> set[str]:
+        """Returns the files there that are named after Swarmlet."""
+        places = ("/etc", "/opt", "/usr/local", "/var/lib")
+        return set(self.machines.run(node, "find", *places, "-name", "*swarmlet*").splitlines())
+
 
 def until(true: Callable[[], bool], what: str, *, timeout: float = 60.0, pause: float = 0.5) -> None:
     """Asks until it is so: a machine that boots announces itself by no event here."""
@@ -113,11 +122,39 @@ def changes(output: str) -> dict[str, int]:
 
 
 @contextmanager
-def bare_site(managers: Sequence[str], workers: Sequence[str] = ()) -> Iterator[AnsibleSwarm]:
+def asking(addresses: list[str]) -> Iterator[Callable[[], int]]:
+    """Asks port 8080 of all addresses, again and again; every answer must come. Gives their number."""
+    ended = threading.Event()
+    failures: list[str] = []
+    responses = [0]
+
+    def ask(address: str) -> None:
+        while not ended.wait(0.05):
+            try:
+                with urllib.request.urlopen(f"http://{address}:8080/passwd", timeout=REQUEST_TIMEOUT_SECONDS):
+                    responses[0] += 1
+            except OSError as error:
+                failures.append(f"{address}: {error}")
+
+    threads = [threading.Thread(target=ask, args=(address,)) for address in addresses]
+    for thread in threads:
+        thread.start()
+    try:
+        yield lambda: responses[0]
+    finally:
+        ended.set()
+        for thread in threads:
+            thread.join()
+    assert failures == []
+
+
+@contextmanager
+def bare_site(
+    managers: Sequence[str], workers: Sequence[str] = (), disk: Path | None = None
+) -> Iterator[AnsibleSwarm]:
     """Nothing of Swarmlet is on the machines yet. Skips the test where there can be none."""
     if reason := why_not("sshd"):
         pytest.skip(reason)
-    with machines_in_memory() as machines:
-        pack_requirements(machines.directory / "wheels")
+    with machines_in_memory(disk) as machines:
         machines.boot(*managers, *workers)
         yield AnsibleSwarm(machines, managers, workers)

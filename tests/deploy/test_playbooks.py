@@ -6,100 +6,70 @@ For many minutes, and so on demand: `python -m pytest -m deploy tests/deploy`, a
 
 import re
 import shutil
-import threading
-import urllib.request
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from swarmlet import __version__
-from tests.deploy.playbook_swarm import AnsibleSwarm, bare_site, changes, until
-from tests.deploy.wheels import build_wheel, pack_requirements
-from tests.released import sources
+from swarmlet.install.release.parts import release_name
+from tests.deploy.playbook_swarm import ANSIBLE, AnsibleSwarm, asking, bare_site, changes, until
 
 MANAGERS, WORKERS = ("node1", "node2", "node3"), ("node4",)
 NODES = (*MANAGERS, *WORKERS)
 WHOLE = {*(f"{name} Ready Active manager" for name in MANAGERS), "node4 Ready Active worker"}
-REQUEST_TIMEOUT_SECONDS = 10.0
 
 pytestmark = [pytest.mark.deploy, pytest.mark.root, pytest.mark.timeout(1200)]
-
-
-@contextmanager
-def asking(addresses: list[str]) -> Iterator[Callable[[], int]]:
-    """Asks port 8080 of all addresses, again and again; every answer must come. Gives their number."""
-    ended = threading.Event()
-    failures: list[str] = []
-    responses = [0]
-
-    def ask(address: str) -> None:
-        while not ended.wait(0.05):
-            try:
-                with urllib.request.urlopen(f"http://{address}:8080/passwd", timeout=REQUEST_TIMEOUT_SECONDS):
-                    responses[0] += 1
-            except OSError as error:
-                failures.append(f"{address}: {error}")
-
-    threads = [threading.Thread(target=ask, args=(address,)) for address in addresses]
-    for thread in threads:
-        thread.start()
-    try:
-        yield lambda: responses[0]
-    finally:
-        ended.set()
-        for thread in threads:
-            thread.join()
-    assert failures == []
 
 
 @pytest.fixture(scope="module")
 def site() -> Iterator[AnsibleSwarm]:
     with bare_site(MANAGERS, WORKERS) as made:
-        # A release that is there before that of the checkout.
-        build_wheel(made.machines.directory)
         yield made
 
 
-def traces(site: AnsibleSwarm, name: str) -> set[str]:
-    """Files on a host that are called after Swarmlet."""
-    places = ("/etc", "/opt", "/usr/local", "/var/lib")
-    return set(site.machines.run(name, "find", *places, "-name", "*swarmlet*").splitlines())
+@pytest.fixture(scope="module")
+def older(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of this checkout whose version is lower, since it has no commit."""
+    checkout = tmp_path_factory.mktemp("older")
+    for name in ("ansible", "swarmlet"):
+        shutil.copytree(ANSIBLE.parent / name, checkout / name, ignore=shutil.ignore_patterns("__pycache__"))
+    return checkout
 
 
 @pytest.fixture(scope="module")
 def at_first(site: AnsibleSwarm) -> dict[str, set[str]]:
     """The traces on the bare hosts: they have what is on this machine's disk, which may be a checkout."""
-    return {name: traces(site, name) for name in NODES}
+    return {name: site.traces(name) for name in NODES}
 
 
 def test_a_dry_run_on_bare_hosts_changes_nothing(site: AnsibleSwarm, at_first: dict[str, set[str]]) -> None:
     site.play("site", "--check")
 
-    assert {name: traces(site, name) for name in NODES} == at_first
+    assert {name: site.traces(name) for name in NODES} == at_first
 
 
-def test_bare_hosts_become_a_swarm_and_no_token_is_shown(site: AnsibleSwarm) -> None:
-    output = site.play("site", "--extra-vars", f"swarmlet_version={__version__}")
+def test_bare_hosts_become_a_swarm_and_no_token_is_shown(site: AnsibleSwarm, older: Path) -> None:
+    output = site.play("site", checkout=older)
 
     assert site.nodes("node2") == WHOLE
     assert "SWMTKN" not in output
     assert site.swarmlet("node1", "node", "inspect", "-f", "{{.Spec.Labels.rack}}", "node3").strip() == "3"
 
 
-def test_a_second_run_changes_nothing(site: AnsibleSwarm) -> None:
+def test_a_second_run_changes_nothing_although_its_checkout_is_newer(site: AnsibleSwarm) -> None:
     assert changes(site.play("site")) == dict.fromkeys(NODES, 0)
 
 
 def test_dry_runs_of_an_upgrade_and_of_a_removal_change_nothing(site: AnsibleSwarm) -> None:
-    site.play("upgrade", "--check")
+    listing = ("find", "/opt/swarmlet", "-maxdepth", "2", "-printf", "%p %l %T@\n")
+    before = [site.machines.run(name, *listing) for name in NODES]
+
+    output = site.play("upgrade", "--check")
     site.play("remove", "--check", "--extra-vars", "confirm=yes")
 
+    assert f"node4 would run the release {release_name()}" in output
     assert site.nodes("node1") == WHOLE
-    for name in NODES:
-        assert (
-            site.machines.run(name, "readlink", "/opt/swarmlet/current").strip() == f"releases/{__version__}"
-        )
+    assert [site.machines.run(name, *listing) for name in NODES] == before
 
 
 def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: AnsibleSwarm) -> None:
@@ -120,40 +90,36 @@ def test_an_upgrade_of_all_nodes_loses_no_request_and_leaves_a_lone_task_running
     before, on_worker = site.swarmlet(*tasks), site.containers("node4")
 
     with asking([site.machines.address(name) for name in NODES]) as responses:
-        site.play("upgrade")
+        output = site.play("upgrade")
         assert responses() > 100
 
     assert site.swarmlet(*tasks) == before
     assert on_worker and not on_worker & site.containers("node4")
     site.swarmlet("node1", "service", "rm", "db")
-    releases = {site.machines.run(name, "readlink", "/opt/swarmlet/current").strip() for name in NODES}
-    assert len(releases) == 1 and re.fullmatch(
-        rf"releases/{re.escape(__version__)}-[0-9a-f]{{8}}", releases.pop()
-    )
+    assert {site.release(name) for name in NODES} == {release_name()}
+    assert set(re.findall(r"changed: \[node\d\] => \(item=([a-z]+)-", output)) == {"swarmlet"}
     assert site.nodes("node1") == WHOLE
 
 
-def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majority(
-    site: AnsibleSwarm,
-) -> None:
-    older = site.machines.directory / "older"
-    older.mkdir()
-    sources.extract(sources.LAST_RELEASE, older / "source")
-    shutil.copy(build_wheel(older, older / "source"), site.machines.directory / "wheels")
-    pack_requirements(site.machines.directory / "wheels", older / "source")
-    before = site.machines.run("node2", "readlink", "/opt/swarmlet/current")
-    to_0_11 = ("upgrade", "--limit", "node2", "--extra-vars", "swarmlet_version=0.11.0")
+def test_a_second_upgrade_changes_nothing(site: AnsibleSwarm) -> None:
+    assert changes(site.play("upgrade")) == dict.fromkeys(NODES, 0)
 
-    downgrade = site.play(*to_0_11, status=2)
+
+def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majority(
+    site: AnsibleSwarm, older: Path
+) -> None:
+    upgrade = ("upgrade", "--limit", "node2")
+
+    downgrade = site.play(*upgrade, status=2, checkout=older)
     # The first of the inventory, which the playbook must not ask then.
     site.machines.power_off(["node1"])
     until(lambda: "node1 Down Active manager" in site.nodes("node3"), "node1 is down")
     settings = "swarmlet_allow_downgrade=true swarmlet_patience_seconds=1"
-    without_majority = site.play(*to_0_11, "--extra-vars", settings, status=2)
+    without_majority = site.play(*upgrade, "--extra-vars", settings, status=2, checkout=older)
     site.machines.boot("node1")
 
     assert "node2 has the newer version" in downgrade and "node1 is not Ready" in without_majority
-    assert site.machines.run("node2", "readlink", "/opt/swarmlet/current") == before
+    assert site.release("node2") == release_name()
     until(lambda: site.nodes("node3") == WHOLE, "node1 is back")
 
 
@@ -189,7 +155,7 @@ def test_a_removed_node_is_forgotten_and_leaves_no_file(
     site.play("remove", "--limit", "node3", "--extra-vars", "confirm=yes")
 
     assert site.nodes("node1") == {"node1 Ready Active manager", "node2 Ready Active manager"}
-    assert traces(site, "node3") == at_first["node3"]
+    assert site.traces("node3") == at_first["node3"]
     assert site.containers("node3") == set()
 
 

@@ -1,6 +1,7 @@
 """The playbook site.yml on bare hosts: the first run, and a repeated one."""
 
 import functools
+import re
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.playbook_swarm import AnsibleSwarm, bare_site, changes, why_not
+from tests.deploy.wheels import copy_downloads
 
 HERE = Path(__file__).parent
 FIREWALLS = {
@@ -17,6 +19,7 @@ FIREWALLS = {
     "firewall-cmd --add-port=9323/tcp && firewall-cmd --runtime-to-permanent",
 }
 CONNECT_TIMEOUT_SECONDS = 1.0
+OLD_GLIBC = b'#!/bin/sh\n[ "$1" = LONG_BIT ] && echo 64 || echo glibc 2.27\n'
 
 
 def is_open_to_strangers(site: AnsibleSwarm, name: str) -> bool:
@@ -90,6 +93,27 @@ def test_an_engine_is_installed_only_on_a_host_without_one_and_no_package_is_rem
             play(*options)
         assert run("dpkg-query", "--show", "lab-engine").split() == ["lab-engine", "1"]
 
-        run("sh", "-c", "printf '#!/bin/sh\\necho 3.10.12' >/root/python && chmod +x /root/python")
-        with pytest.raises(AssertionError, match=r"/root/python on node1 is 3\.10\.12[\s\S]* changed=0 "):
-            site.play("site", "--extra-vars", "swarmlet_python=/root/python")
+
+@pytest.mark.deploy
+@pytest.mark.root
+@pytest.mark.timeout(600)
+def test_no_host_changes_if_one_is_unsupported_or_a_download_has_changed(tmp_path, monkeypatch) -> None:
+    copy_downloads(tmp_path / "downloads")
+    monkeypatch.setenv("SWARMLET_DOWNLOADS", str(tmp_path / "downloads"))
+    with bare_site(["node1"], ["node2"]) as site:
+        before = [site.traces(name) for name in site.names]
+
+        site.machines.run("node2", "install", "/dev/stdin", "/usr/local/bin/getconf", stdin=OLD_GLIBC)
+        unsupported = site.play("site", status=2)
+        site.machines.run("node2", "rm", "/usr/local/bin/getconf")
+        download = next(tmp_path.glob("downloads/*/*.whl"))
+        download.write_bytes(download.read_bytes() + b"\0")
+        changed = site.play("site", status=2)
+
+        assert [site.traces(name) for name in site.names] == before
+
+    assert "cannot run on node2: it has glibc 2.27" in " ".join(unsupported.split())
+    assert f"{download.name} is not the file that Swarmlet was tested with" in " ".join(changed.split())
+    assert changes(unsupported) == changes(changed) == dict.fromkeys(site.names, 0)
+    (bundles,) = set(re.findall(r"/[\w/.-]*/swarmlet-bundles\.\w+", changed))
+    assert not Path(bundles).exists()

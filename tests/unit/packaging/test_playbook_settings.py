@@ -12,6 +12,22 @@ import yaml
 TASKS = Path(__file__).parents[3] / "ansible" / "roles" / "swarmlet" / "tasks"
 
 
+def run_play(tmp_path, hosts, play, *options):
+    """Runs one play for these managers."""
+    (tmp_path / "hosts.yml").write_text(yaml.safe_dump({"managers": {"hosts": hosts}}))
+    (tmp_path / "play.yml").write_text(yaml.safe_dump([play]))
+    return subprocess.run(
+        [sys.executable, "-m", "ansible", "playbook", "-i", "hosts.yml", *options, "play.yml"],
+        cwd=tmp_path,
+        env=os.environ
+        | {"ANSIBLE_HOME": str(tmp_path), "ANSIBLE_REMOTE_TEMP": str(tmp_path), "LC_ALL": "C.UTF-8"},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
 def test_the_wait_for_a_drained_node_takes_its_length_from_the_command_line() -> None:
     jinja2 = pytest.importorskip("jinja2")
     (task,) = yaml.safe_load((TASKS / "empty.yml").read_text())
@@ -54,20 +70,29 @@ def test_firewalld_keeps_the_data_path_of_a_host_that_a_run_leaves_out(tmp_path,
         },
         "tasks": [read, write],
     }
-    (tmp_path / "hosts.yml").write_text(yaml.safe_dump({"managers": {"hosts": hosts}}))
-    (tmp_path / "play.yml").write_text(yaml.safe_dump([play]))
 
-    done = subprocess.run(
-        [sys.executable, "-m", "ansible", "playbook", "-i", "hosts.yml", "--limit=one", "play.yml"],
-        cwd=tmp_path,
-        env=os.environ
-        | {"ANSIBLE_HOME": str(tmp_path), "ANSIBLE_REMOTE_TEMP": str(tmp_path), "LC_ALL": "C.UTF-8"},
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = run_play(tmp_path, hosts, play, "--limit=one")
 
     assert done.returncode == 0, done.stdout + done.stderr
     sources = set(re.findall('source address="(.*)"', policy.read_text()))
     assert sources == {"192.0.2.1", "192.0.2.2", "10.9.0.1", admitted}
+
+
+@pytest.mark.integration
+def test_settings_that_no_longer_exist_are_refused_with_what_to_do_instead(tmp_path):
+    pytest.importorskip("ansible")
+    settings = {"swarmlet_version": "0.12.0", "swarmlet_find_links": "/srv", "swarmlet_python": "python3"}
+    play = {
+        "hosts": "managers",
+        "connection": "local",
+        "gather_facts": False,
+        "vars_files": [str(TASKS.parent / "vars/main.yml")],
+        "tasks": yaml.safe_load((TASKS / "check.yml").read_text())[:1],
+    }
+
+    done = run_play(tmp_path, {"one": settings, "two": {}}, play)
+
+    output = " ".join(done.stdout.split())
+    assert done.returncode == 2, done.stdout + done.stderr
+    assert all(f"Remove {name}" in output for name in settings)
+    assert "a checkout of that release" in output and "SWARMLET_DOWNLOADS" in output

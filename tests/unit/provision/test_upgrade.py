@@ -2,9 +2,6 @@
 
 import base64
 import json
-import os
-import subprocess
-import sys
 
 import pytest
 from click.testing import CliRunner
@@ -16,7 +13,6 @@ from swarmlet.client.remote.discovery import SSH_LABEL
 from swarmlet.client.remote.ssh import Destination
 from swarmlet.provision import playbook
 from swarmlet.provision.destinations import HostFinder
-from tests.released.sources import ROOT
 from tests.unit.provision.swarm import IN_ORDER, NAMES, nodes
 
 UPGRADE = ("node", "upgrade", "--wait-timeout", "1ms")
@@ -41,8 +37,8 @@ def step(cluster, monkeypatch):
 
 
 def plan_of(**changes):
-    host = {"version": "0.12.0", "is_current": False, "may_downgrade": False, **changes}
-    hosts = [{"name": name, "node": name, **host} for name in NAMES]
+    host = {"version": "0.12.0", "is_current": False, "is_reinstalled": False, "may_downgrade": False}
+    hosts = [{"name": name, "node": name, **host, **changes} for name in NAMES]
     return "plan", base64.b64encode(json.dumps(hosts).encode()).decode()
 
 
@@ -144,26 +140,14 @@ def test_the_playbook_resumes_an_interrupted_node_that_already_has_the_release(h
     assert "does not report the new version" in step("finish", "two", version.current())
 
 
-@pytest.mark.integration
-def test_the_playbooks_program_imports_only_modules_that_every_release_has(tmp_path):
-    pack = [sys.executable, ROOT / "ansible/roles/swarmlet/files/pack_steps.py"]
-    program = subprocess.check_output(pack, env={**os.environ, "TMPDIR": str(tmp_path)}, text=True)
-    script = (
-        "import sys; sys.path.insert(0, sys.argv[1]); before = set(sys.modules);"
-        "import swarmlet.provision.playbook as found, swarmlet.client.client; print(found.__file__);"
-        "print(*{name.partition('.')[0] for name in set(sys.modules) - before} - sys.stdlib_module_names)"
-    )
+def test_the_playbook_plans_only_when_reinstalled_nodes_are_back(hosts, step):
+    plan = plan_of(version="0.100.0", is_current=True, is_reinstalled=True)
 
-    path, names = subprocess.check_output([sys.executable, "-c", script, program], text=True).splitlines()
+    assert "is not Ready with the new version" in step(*plan)
 
-    assert path.startswith(program)
-    assert {name for name in names.split() if name[0] != "_"} <= {
-        "click",
-        "cronsim",
-        "google",
-        "packaging",
-        "swarmlet",
-    }
+    for name in NAMES:
+        hosts.set_version(name, "0.100.0")
+    assert step(*plan) == "[]"
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,4 @@
 ---
-# Empty: a wheel built from the checkout that this role is in. Else a version to install by pip.
-swarmlet_version: ""
-
-# Where pip finds wheels instead of a package index: a URL, or a directory on the hosts. `pip wheel .`
-# makes all that are needed.
-swarmlet_find_links: ""
-
-# The Python that runs Swarmlet on the hosts, 3.11 or newer: a name, as python3.12, or a path.
-swarmlet_python: python3
-
 # More flags for `swarmlet daemon`, one an item.
 swarmlet_daemon_flags: []
 
@@ -32,10 +22,10 @@ swarmlet_as_docker: false
 # Off for hosts that share a kernel with others, as containers do.
 swarmlet_kernel_settings: true
 
-# Where releases lie, each an environment of its own; the link `current` is the one that runs.
+# Where releases lie, with their Python; the link `current` is the one that runs.
 swarmlet_directory: /opt/swarmlet
 
-swarmlet_packages: [iproute2, iptables, nftables, python3-venv]
+swarmlet_packages: [iproute2, iptables, nftables]
 
 # Upgrades: whether a node's tasks move away first, and how long to wait for each thing to happen.
 swarmlet_drain: true

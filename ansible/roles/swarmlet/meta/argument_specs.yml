@@ -6,12 +6,8 @@ argument_specs:
       swarmlet_address:
         description: The address at which the other nodes reach this one; set in the inventory, for all nodes.
         required: true
-      swarmlet_version:
-        description: What to install by pip; empty for a wheel built from this checkout.
-      swarmlet_find_links:
-        description: A URL, or a directory on the hosts, where pip finds wheels instead of a package index.
-      swarmlet_python:
-        description: The Python that runs Swarmlet on the hosts, 3.11 or newer.
+      swarmlet_directory:
+        description: Where releases lie, with their Python.
       swarmlet_daemon_flags:
         description: More flags for `swarmlet daemon`.
         type: list

@@ -111,34 +111,35 @@
     loop_var: swarmlet_ufw_host
   when: swarmlet_firewall in ['auto', 'ufw']
 
-- name: See whether the release uninstalls itself
-  ansible.builtin.include_tasks: installer.yml
+- name: See whether the release starts, and uninstalls itself
+  ansible.builtin.command:
+    argv: ["{{ swarmlet_program }}", system, uninstall, --help]
+  register: swarmlet_installer
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+- name: Get a release that does
+  when: swarmlet_installer.rc != 0
+  block:
+    - name: Check the host
+      ansible.builtin.include_tasks: check.yml
+
+    - name: Put the checkout's release beside an installation that is damaged, or elsewhere
+      ansible.builtin.include_tasks: release.yml
+      vars:
+        swarmlet_recipients: ["{{ inventory_hostname }}"]
+      when: swarmlet_selected != '' or swarmlet_is_installed
 
 - name: Remove the service
   ansible.builtin.command:
-    argv: ["{{ swarmlet_program }}", system, uninstall, --force]
+    argv:
+      - "{{ swarmlet_program if swarmlet_installer.rc == 0 else swarmlet_directory ~ '/releases/' ~ swarmlet_release ~ '/bin/swarmlet' }}"
+      - system
+      - uninstall
+      - --force
   changed_when: true
-  when: swarmlet_installer.rc == 0
-
-- name: Stop the daemon of an earlier release
-  ansible.builtin.service:
-    name: swarmlet
-    state: stopped
-    enabled: false
-  when: swarmlet_installer.rc != 0 and swarmlet_info.rc == 0
-
-- name: Find its man pages
-  ansible.builtin.find:
-    paths: /usr/local/share/man/man1
-    patterns: "swarmlet*.1"
-  register: swarmlet_pages
-
-# In one command: a loop over more than a hundred would take minutes.
-- name: Remove them
-  ansible.builtin.command:
-    argv: "{{ ['rm', '-f', '--'] + swarmlet_pages.files | map(attribute='path') | list }}"
-  changed_when: true
-  when: swarmlet_pages.files != []
+  when: swarmlet_installer.rc == 0 or swarmlet_release is defined
 
 - name: Remove its files
   ansible.builtin.file:

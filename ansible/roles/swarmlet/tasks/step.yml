@@ -1,34 +1,15 @@
 ---
-# Runs `swarmlet_step` of the checkout's swarmlet/provision/playbook.py on a manager, whichever release
-# that has; sets `swarmlet_step_result`.
-- name: Run a step of node upgrade
+# Runs `swarmlet_step` of swarmlet/provision/playbook.py on `swarmlet_witness`; sets `swarmlet_step_result`.
+# It takes the new release's Python, since that of the release which runs there may be too old for this code.
+- name: "Run the step {{ swarmlet_step[0] }}"
+  ansible.builtin.command:
+    argv: >-
+      {{ [swarmlet_target_directory ~ '/releases/' ~ swarmlet_release ~ '/bin/python', '-I', '-m',
+          'swarmlet.provision.playbook', '--timeout=' ~ swarmlet_patience_seconds] + swarmlet_step }}
+  vars:
+    swarmlet_target: "{{ swarmlet_witness }}"
+  delegate_to: "{{ swarmlet_witness }}"
+  register: swarmlet_step_result
   check_mode: false
+  changed_when: swarmlet_step[0] != 'plan'
   when: swarmlet_step[0] == 'plan' or not ansible_check_mode
-  block:
-    - name: Pack its code
-      ansible.builtin.command:
-        argv: ["{{ ansible_playbook_python }}", "{{ role_path }}/files/pack_steps.py"]
-      delegate_to: localhost
-      become: false
-      vars: &local
-        ansible_python_interpreter: "{{ ansible_playbook_python }}"
-      register: swarmlet_steps
-      changed_when: false
-
-    - name: "Run the step {{ swarmlet_step[0] }}"
-      ansible.builtin.script:
-        cmd: >-
-          {{ ([swarmlet_steps.stdout, '--timeout', swarmlet_patience_seconds] + swarmlet_step) | map('quote') | join(' ') }}
-        executable: "{{ hostvars[swarmlet_witness].swarmlet_directory | default(swarmlet_directory) }}/current/bin/python"
-      delegate_to: "{{ swarmlet_witness }}"
-      register: swarmlet_step_result
-      changed_when: swarmlet_step[0] in ['begin', 'finish']
-  always:
-    - name: Remove the packed code
-      ansible.builtin.file:
-        path: "{{ swarmlet_steps.stdout }}"
-        state: absent
-      delegate_to: localhost
-      become: false
-      vars: *local
-      changed_when: false

@@ -1,6 +1,39 @@
 ---
 swarmlet_checkout: "{{ role_path | dirname | dirname | dirname }}"
 swarmlet_program: "{{ swarmlet_directory }}/current/bin/swarmlet"
+swarmlet_install_flags: >-
+  {{ (['--as-docker'] if swarmlet_as_docker | bool else []) + ([] if swarmlet_kernel_settings | bool else ['--no-kernel-settings']) }}
+
+# The host that a step runs on. Another host's variables lack this role's defaults.
+swarmlet_target: "{{ inventory_hostname }}"
+swarmlet_target_directory: >-
+  {{ swarmlet_directory if swarmlet_target == inventory_hostname
+     else hostvars[swarmlet_target].swarmlet_directory | default('/opt/swarmlet') }}
+
+# What the last step of bootstrap.sh has reported, by name.
+swarmlet_reports: "{{ dict(swarmlet_bootstrapped.stdout | regex_findall('(?m)^swarmlet:([a-z_]+)=(.*)$')) }}"
+
+# Whether the checked host has a daemon, alive or dead.
+swarmlet_is_installed: "{{ swarmlet_host.node | default('') != '' or 'broken' in swarmlet_host }}"
+
+# The folder on this machine with the archives for the target's processor.
+swarmlet_bundle: "{{ swarmlet_bundles.path }}/{{ hostvars[swarmlet_target].swarmlet_host.machine }}"
+swarmlet_new_version: "{{ swarmlet_release.rpartition('-')[0] }}"
+
+# The hosts of this run whose daemon was dead at its start.
+swarmlet_reinstalled: >-
+  {{ ansible_play_hosts | map('extract', hostvars) | selectattr('swarmlet_host.broken', 'defined')
+     | map(attribute='inventory_hostname') | list }}
+
+swarmlet_removed_settings:
+  swarmlet_version: >-
+    Remove swarmlet_version: the playbooks install the release of their checkout. For another release, run the
+    playbooks of a checkout of that release.
+  swarmlet_find_links: >-
+    Remove swarmlet_find_links: the hosts download nothing of Swarmlet. If this machine has no internet, set the
+    environment variable SWARMLET_DOWNLOADS here, as "swarmlet system bundle --help" says.
+  swarmlet_python: >-
+    Remove swarmlet_python: a release has its own Python.
 
 # What nodes open to each other; published ports come on top. ESP is for encrypted networks, whose packets
 # pass the firewall again when they are decrypted: to UDP 4793, which the daemon guards against others.
@@ -34,22 +67,9 @@ swarmlet_kept_peers: >-
            == swarmlet_nodes | map('extract', hostvars, 'swarmlet_data_path_addr') | map('default', '') | select | list | length
      else swarmlet_policy.content | default('') | b64decode | regex_findall('source address="([^"]+)"') }}
 
-# Who is asked of this node while its own daemon may be away.
-swarmlet_witness: "{{ swarmlet_answering | reject('equalto', inventory_hostname) | first | default(inventory_hostname) }}"
-
-# What `remove` takes away, besides man pages. Most of it is left only by release 0.1, which has no `uninstall`.
+# What `remove` takes away after `system uninstall`.
 swarmlet_files:
   - "{{ swarmlet_directory }}"
   - /var/lib/swarmlet
   - /etc/default/swarmlet
-  - /etc/docker/plugins/swarmlet-ipam.json
   - /etc/firewalld/policies/swarmlet.xml
-  - /etc/init.d/swarmlet
-  - /etc/modules-load.d/swarmlet.conf
-  - /etc/sysctl.d/60-swarmlet.conf
-  - /etc/systemd/system/swarmlet.service
-  - /etc/tmpfiles.d/swarmlet.conf
-  - /usr/local/bin/swarmlet
-  - /usr/local/share/bash-completion/completions/swarmlet
-  - /usr/local/share/fish/vendor_completions.d/swarmlet.fish
-  - /usr/local/share/zsh/site-functions/_swarmlet
