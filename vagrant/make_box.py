@@ -17,8 +17,9 @@ from pathlib import Path
 try:
     from swarmlet.api.errors import FailedPrecondition, SwarmletError
     from swarmlet.lab.vms import disks, download
-except ImportError:
-    sys.exit(f"{sys.executable} lacks Swarmlet: install it and set PATH as vagrant/README.md says")
+except (ImportError, SyntaxError):  # fmt: skip
+    # The parentheses let an older Python get this far.
+    sys.exit(f"{sys.executable} lacks Swarmlet: make the checkout's environment, as vagrant/README.md says")
 
 _ARCHITECTURE = "x86_64"
 _SIZE_BYTES_MIN = 20 << 30

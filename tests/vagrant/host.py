@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 
 from tests.deploy.playbook_swarm import until
+from tests.deploy.wheels import copy_downloads
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ("vagrant", "libvirtd", "virsh", "dnsmasq", "qemu-system-x86_64", "qemu-img", "busybox", "curl")
@@ -43,7 +44,7 @@ class Host:
             f"--wd={directory / 'checkout/vagrant'}",
         ]
         self._environment = {
-            "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin",
+            "PATH": "/usr/sbin:/usr/bin",
             "HOME": str(directory),
             "LC_ALL": "C.UTF-8",
             "SWARMLET_IMAGE": image,
@@ -51,9 +52,7 @@ class Host:
             "VAGRANT_CHECKPOINT_DISABLE": "1",
             "VAGRANT_BOX_UPDATE_CHECK_DISABLE": "1",
             "ANSIBLE_TIMEOUT": "300",
-            # The roles build the wheel with the setuptools that is installed. To pip, 0 turns this on.
-            "PIP_NO_BUILD_ISOLATION": "0",
-            "PIP_NO_INDEX": "1",
+            "SWARMLET_DOWNLOADS": str(directory / "downloads"),
         }
 
     def start(self, *command: str, **options) -> subprocess.Popen[bytes]:
@@ -85,6 +84,7 @@ def libvirt_host() -> Iterator[Host]:
     with tempfile.TemporaryDirectory(prefix="swvg-") as name:
         directory = Path(name)
         _copy_checkout(directory / "checkout")
+        copy_downloads(directory / "downloads")
         (directory / ".vagrant.d").mkdir()
         (directory / ".vagrant.d/Vagrantfile").write_text(_EMULATION)
         namespaces = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
@@ -106,5 +106,4 @@ def _copy_checkout(target: Path) -> None:
     """What the Vagrantfile and the roles read, so that the developer's own lab is not touched."""
     for name in ("ansible", "swarmlet", "vagrant"):
         shutil.copytree(ROOT / name, target / name, ignore=shutil.ignore_patterns(".vagrant", "__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, target)
+    (target / ".venv").symlink_to(sys.prefix)

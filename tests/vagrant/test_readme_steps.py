@@ -93,6 +93,7 @@ def test_vagrant_up_makes_the_box_and_a_swarm(host: Host) -> None:
     states = re.findall(r",(node\d),state,(\w+)", shell(host, "vagrant status --machine-readable"))
     assert dict(states) == {"node1": "not_created", "node2": "not_created", NODE: "running"}
     assert "1048576" in on_node(host, "cat /proc/sys/net/netfilter/nf_conntrack_max").split()
+    assert "/opt/swarmlet/layers/python-" in on_node(host, "readlink -f /opt/swarmlet/current/bin/python")
     until_ready(host)
 
 

@@ -83,6 +83,21 @@ def test_a_machine_that_exists_starts_with_any_provider_and_no_registry():
     assert json.loads(done.stdout) == ["swarmlet-debian-13", box_file, "libvirt"]
 
 
+@needs_ruby
+def test_programs_are_taken_from_the_checkouts_environment(tmp_path):
+    (tmp_path / "vagrant").mkdir()
+    shutil.copy(VAGRANT / "Vagrantfile", tmp_path / "vagrant")
+    python = tmp_path / ".venv/bin/python3"
+    python.parent.mkdir(parents=True)
+    python.write_text("#!/bin/sh\necho of the checkout\n")
+    python.chmod(0o755)
+    script = f'{FAKE_VAGRANT}; puts; system("python3", "--version")'
+
+    command = ["ruby", "-e", script, tmp_path / "vagrant/Vagrantfile", "libvirt", "its-id"]
+
+    assert "of the checkout" in subprocess.check_output(command, env={"PATH": os.environ["PATH"]}, text=True)
+
+
 @makes_box
 def test_the_box_has_the_enlarged_image_and_a_seed_with_the_keys(tmp_path):
     image = tmp_path / "a, b.qcow2"
