@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from swarmlet import version
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.install.release import downloads, layout
 from swarmlet.install.release.layout import BASE
 from swarmlet.install.release.lock import lock_for
@@ -30,6 +31,8 @@ _PACKAGE: Final = Path(__file__).parents[2]
 _MTIME_SECONDS: Final = 946_684_800
 """Of all files. Bytecode is valid only while its source has the time that it was compiled with."""
 _GZIP_LEVEL: Final = 4
+_EARLIER_ARCHIVES_MAX: Final = 3
+"""Of each part, in the cache. A user may have swarms of several versions."""
 
 
 class Part(NamedTuple):
@@ -53,16 +56,17 @@ class Part(NamedTuple):
         """
         cache = user_cache() / "releases" / self.machine
         cache.mkdir(parents=True, exist_ok=True)
-        # A server has its own release's parts, and need not download them.
-        installed = Path(sys.prefix).parent.parent / self.location.relative_to(BASE)
+        # On a server, the layers that this program runs on need no download.
+        installed = Path(sys.base_prefix).parent / self.name
         with locked(cache):
             if not (is_cached := (cache / self.file_name).exists()):
                 say(f"preparing {self.name} on this computer")
             inputs = () if installed.is_dir() else self.inputs()
             if not is_cached:
                 content = _pack(installed) if installed.is_dir() else self._build(inputs)
-                for earlier_archive in cache.glob(f"{self.name.partition('-')[0]}-*"):
-                    earlier_archive.unlink()
+                earlier_archives = cache.glob(f"{self.name.partition('-')[0]}-*")
+                for path in sorted(earlier_archives, key=os.path.getmtime)[:-_EARLIER_ARCHIVES_MAX]:
+                    path.unlink()
                 replace_file(cache / self.file_name, [content])
             return (cache / self.file_name).read_bytes()
 
@@ -77,7 +81,7 @@ class Part(NamedTuple):
 
 @functools.cache
 def release_name() -> str:
-    """Returns this version with a digest of its code and lock, since a checkout may differ from its version."""
+    """Returns this version with a digest of its code and lock, as a checkout may differ from it."""
     digests = {name: hashlib.sha256(content).hexdigest() for name, content in _sources().items()}
     return f"{version.current()}-{_short_digest(digests)}"
 
@@ -132,9 +136,13 @@ def _compile(directory: Path) -> None:
     """Caches the bytecode, which fits every processor. Users of a server may not write it themselves."""
     for source in directory.rglob("*.py"):
         os.utime(source, (_MTIME_SECONDS, _MTIME_SECONDS))
-    options = ["-qq", "-j0", "--invalidation-mode=timestamp", "-s", str(directory)]
-    # A file that does not compile is one that nothing imports.
-    subprocess.run([sys.executable, "-I", "-m", "compileall", *options, directory], check=False)
+    options = ["-q", "-j0", "--invalidation-mode=timestamp", "-s", str(directory)]
+    command = [sys.executable, "-I", "-m", "compileall", *options, str(directory)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise FailedPrecondition(
+            f"cannot compile the release's modules: {result.stdout or result.stderr}".strip()
+        )
 
 
 def _pack(directory: Path) -> bytes:
