@@ -24,7 +24,7 @@ def set_up_old_release(site: AnsibleSwarm, *, from_apt_cache: bool) -> None:
     checkout = directory / "old"
     sources.extract(OLD_COMMIT, checkout)
     build_wheel(directory, checkout)
-    python_version = site.machines.run("node1", "python3", "--version").split()[1]
+    python_version = site.machines.run("node1", "/usr/bin/python3", "--version").split()[1]
     pack_requirements(directory / "wheels", checkout, python_version)
     if from_apt_cache:
         # Ansible's module for apt would have to download python3-apt.
