@@ -44,8 +44,7 @@ _TOKEN = re.compile(
     )""",
     re.VERBOSE,
 )
-# The pattern is unambiguous: a node parses what users write, and must not backtrack at length. Only sets of
-# characters are possessive, since groups that are do not match in Python 3.11.2, which is Debian 12's.
+# The pattern is unambiguous: a node parses what users write, and must not backtrack at length.
 _ACTION = re.compile(
     r"""\{\{(?P<left>-(?=\s))?(?:
       \s*+/\*[^*]*+(?:\*(?!/)[^*]*+)*\*/\s*+(?P<end_of_note>-)?
@@ -122,8 +121,8 @@ class _Budget:
             raise TemplateError(f"produces more than {self.work_max} characters in loops and functions")
 
 
-Node = Callable[[_Scope], str]
-Expression = Callable[[_Scope], Any]
+type Node = Callable[[_Scope], str]
+type Expression = Callable[[_Scope], Any]
 
 
 @dataclass
