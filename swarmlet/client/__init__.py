@@ -4,5 +4,3 @@
 `losses` warns or refuses before a change, and `work` records one that has several steps. `cli`, `provision`
 and `migration` touch a swarm's state in no other way. Nothing here defines a command or a flag.
 """
-
-lazy from swarmlet.api import pb as pb

@@ -28,6 +28,8 @@ from swarmlet.client.work import CommandRecord
 from swarmlet.provision import replace
 from swarmlet.provision.host import Host, Refused
 from swarmlet.provision.waiting import parallel_failures_of, wait_until
+lazy from swarmlet.node.backup.file_format import restore_requests
+lazy from swarmlet.rules.nodes.departure import describe_departure, down_cause
 
 _MEMBERSHIP_TIMEOUT_SECONDS = 60.0
 _READY_TIMEOUT_SECONDS = 120.0
@@ -95,8 +97,6 @@ def check_outside(host: Host) -> None:
 
 def restore_state(options: GlobalOptions, host: Host, first: pb.RestoreRequest, state: bytes) -> None:
     """Makes an installed host the only manager of a backup's swarm. Raises StepFailed."""
-    from swarmlet.node.backup.file_format import restore_requests
-
     with host.step("restore the state"):
         client = connect(options, host)
         response = _with_address(
@@ -201,8 +201,6 @@ def add_nodes(
 
 def why_not_ready(node: pb.Node) -> str:
     """Returns why the node is not ready; empty if it is Ready, not restarting, and as a manager Reachable."""
-    from swarmlet.rules.nodes.departure import describe_departure
-
     name = node.description.hostname or node.id
     if node.status.state != pb.NODE_STATE_READY:
         return f"{name} is not Ready" + (f" ({node.status.message})" if node.status.message else "")
@@ -338,8 +336,6 @@ def _enroll(
 
 def _rejoin_if_down(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
     """Joins a member again that is not Ready, which renews its certificate and tells it the managers."""
-    from swarmlet.rules.nodes.departure import down_cause
-
     if node.status.state == pb.NODE_STATE_READY:
         return
     daemon = connect(options, host)

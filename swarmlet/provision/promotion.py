@@ -1,9 +1,9 @@
 """Waits for a promoted node to become a manager."""
 
-from swarmlet.client import pb
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.provision.waiting import wait_until
+lazy from swarmlet.api import pb
 
 TIMEOUT_SECONDS = 90.0
 """Longer than the leader lets a new manager catch up, after which the node reports that."""

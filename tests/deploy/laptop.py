@@ -40,8 +40,10 @@ class Client(Laptop):
 
     def install_release(self, commit: str) -> Path:
         """Installs an earlier release from its wheel, and returns the program."""
-        self._make_environment(commit)
         home = self.directory / commit
+        if home.exists():
+            return home / "bin/swarmlet"
+        self._make_environment(commit)
         sources.extract(commit, home / "source")
         pip = [sys.executable, "-m", "pip", "--python", home / "bin/python", "install", "-q", "--no-compile"]
         subprocess.run([*pip, "--no-deps", "--no-index", build_wheel(home, home / "source")], check=True)

@@ -78,8 +78,10 @@ def upgrade_to_the_last_release(client):
         and "Nothing was changed" in refusal
     )
     assert [client.sh(name, "ls -d /opt/swarmlet/*/*") for name in NODES] == releases
-    current, client.program = client.program, client.install_release(sources.LAST_RELEASE)
-    client.swarmlet("node upgrade")
+    current = client.program
+    for commit in sources.UPGRADE_PATH:
+        client.program = client.install_release(commit)
+        client.swarmlet("node upgrade")
     client.program = current
 
 

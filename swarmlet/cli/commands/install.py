@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -17,10 +16,14 @@ from swarmlet.cli.framework.flags import kernel_settings_flag
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
-
-if TYPE_CHECKING:
-    from swarmlet.install.host import DaemonFlags
-    from swarmlet.install.plan import InstallPlan
+lazy from swarmlet import __version__
+lazy from swarmlet.api import pb
+lazy from swarmlet.cli.commands.daemon import daemon
+lazy from swarmlet.cli.commands.manpages import manual_files
+lazy from swarmlet.install.host import GROUP, SETTINGS, DaemonFlags, settings
+lazy from swarmlet.install.plan import InstallPlan, plan_install, plan_uninstall
+lazy from swarmlet.node.state.directory import refuse_old_manager
+lazy from swarmlet.provision.versions import refuse_old_nodes
 
 _dry_run_flag = BoolFlag.option("--dry-run", help="Show what would be done, and change nothing")
 
@@ -42,8 +45,6 @@ def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: boo
     Run it again after an upgrade, or after a change of the daemon's flags in /etc/default/swarmlet. It
     changes only what differs, and restarts the daemon only if needed. Tasks keep running.
     """
-    from swarmlet.cli.commands.manpages import manual_files
-    from swarmlet.install.plan import plan_install
 
     def plan() -> InstallPlan:
         flags = _daemon_flags()
@@ -71,9 +72,6 @@ def uninstall(dry_run: bool, force: bool) -> None:
     After --as-docker, the engine is restarted at its own socket. The state directory and /opt/swarmlet
     stay; "node rm --uninstall" also removes the latter.
     """
-    from swarmlet.cli.commands.manpages import manual_files
-    from swarmlet.install.plan import plan_uninstall
-
     _execute(lambda: plan_uninstall(_daemon_flags(), manual=manual_files(), force=force), dry_run=dry_run)
 
 
@@ -112,9 +110,6 @@ def _daemon_flags() -> DaemonFlags:
 
     Raises FailedPrecondition or CliError.
     """
-    from swarmlet.cli.commands.daemon import daemon
-    from swarmlet.install.host import GROUP, SETTINGS, DaemonFlags, settings
-
     variables = settings()
     # The service's defaults, which differ from those of this command's user and environment.
     defaults = ["--socket=/run/swarmlet/swarmlet.sock", "--state-dir=/var/lib/swarmlet"]
@@ -147,10 +142,6 @@ def _program() -> Path:
 
 def _refuse_old_peers(flags: DaemonFlags) -> None:
     """Raises CliError or FailedPrecondition if this host is a manager, and other nodes are too old."""
-    from swarmlet.client import pb
-    from swarmlet.node.state.directory import refuse_old_manager
-    from swarmlet.provision.versions import refuse_old_nodes
-
     if os.access(flags.state_dir, os.R_OK):
         refuse_old_manager(flags.state_dir)
     try:
@@ -165,9 +156,6 @@ def _refuse_old_peers(flags: DaemonFlags) -> None:
 
 def _runs_this_version(socket: Path) -> bool:
     """Whether the daemon at the socket responds and has this program's version."""
-    from swarmlet import __version__
-    from swarmlet.client import pb
-
     try:
         client = GlobalOptions(str(socket), timeout_seconds=30).connect()
         return client.read(client.local.Info, pb.SwarmInfoRequest()).version == __version__

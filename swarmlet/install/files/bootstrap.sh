@@ -201,12 +201,13 @@ unpack() {
 
 # RELEASE [FLAG...]: has the service run it, by `system install` with these flags.
 activate() {
-  lock
-  release=releases/$1 previous=$(readlink "$base/current" || true)
-  # Of an installation by hand too, which has no link `current`.
-  previous_program=$(readlink "$command" || true)
+  release=releases/$1
   shift
   case " $* " in *" --dry-run "*) exec "$base/$release/bin/swarmlet" system install "$@" ;; esac
+  lock
+  previous=$(readlink "$base/current" || true)
+  # Of an installation in a virtual environment too, which has no link `current`.
+  previous_program=$(readlink "$command" || true)
   if [ "$previous" != "$release" ]; then
     # If the installer would refuse this host, the release that runs stays.
     [ -z "$previous$previous_program" ] || quietly "$base/$release/bin/swarmlet" system install --dry-run "$@"
