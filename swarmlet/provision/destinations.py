@@ -99,7 +99,9 @@ def _check(host: Host, node_ids: Sequence[str]) -> str:
     with host.step("check the host"):
         host.check_starts()
         if host.membership is not None and not host.membership.node_id:
-            raise CliError('its daemon is locked or does not answer: see "journalctl -u swarmlet" there')
+            raise CliError(
+                'its daemon is stopped, locked or does not answer: see "systemctl status swarmlet" there'
+            )
         if host.membership is None or host.membership.node_id not in node_ids:
             raise Refused(f"it is not {'the' if len(node_ids) == 1 else 'a'} node of this swarm")
         return host.membership.node_id

@@ -19,6 +19,7 @@ modules = [module.name for module in pkgutil.walk_packages(swarmlet.__path__, "s
 for name in modules:
     importlib.import_module(name)
 zoneinfo.ZoneInfo("Europe/Berlin")
+assert "/usr/share/zoneinfo" in zoneinfo.TZPATH
 print(len(modules), ssl.get_default_verify_paths().openssl_cafile)
 """
 

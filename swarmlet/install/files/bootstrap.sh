@@ -45,8 +45,15 @@ discard() {
 # PROGRAM
 starts() { "$1" --version >/dev/null 2>&1; }
 is_installed() { [ -L "$command" ] || [ -e "$command" ]; }
-is_running() { systemctl is-active --quiet swarmlet.service || /etc/init.d/swarmlet status; } >/dev/null 2>&1
 needs_engine() { ! grep -Eqs '^[^#]*(--runtime[= ]process|--docker-host|DOCKER_HOST=)' "$settings"; }
+
+# Whether the daemon has ended by itself. One that a user has stopped stays so: they may be moving its state.
+has_died() {
+  case $(systemctl is-active swarmlet.service 2>/dev/null) in
+    active | inactive | deactivating) return 1 ;;
+    *) ! /etc/init.d/swarmlet status >/dev/null 2>&1 ;;
+  esac
+}
 
 state_directory() {
   directory=$(sed -n "s/^[^#]*--state-dir[= ] *\([^ \"']*\).*/\1/p" "$settings" 2>/dev/null | tail -n 1)
@@ -94,7 +101,7 @@ check() {
     report node "$node"
   fi
   # Silence alone is no evidence: a daemon that runs may be busy, or listen elsewhere.
-  if is_installed && [ -z "$node" ] && { ! starts "$command" || ! is_running; }; then
+  if is_installed && [ -z "$node" ] && { ! starts "$command" || has_died; }; then
     report broken yes
     report release "$(readlink "$base/current" | sed 's|.*/||')"
     report node_id "$(sed -n 's/.*"node_id": "\([^"]*\)".*/\1/p' "$membership" 2>/dev/null)"
@@ -152,51 +159,77 @@ location() {
   esac
 }
 
-# PART...: reports those that the host lacks. If it has all, and they do not start, it needs them all again.
-missing() {
-  parts='' program=''
+# PART...: prints those that the host lacks. If it has all, and they do not start, it needs them all again.
+missing_parts() {
+  parts='' python=''
   for part; do
     [ -d "$(location "$part")" ] || parts="$parts $part"
-    case $part in swarmlet-*) program=$(location "$part")/bin/swarmlet ;; esac
+    case $part in swarmlet-*) python=$(location "$part")/bin/python ;; esac
   done
-  [ -n "$parts" ] || "${program%/*}/python" -c 'import swarmlet.node.daemon' 2>/dev/null || parts=$*
+  [ -n "$parts" ] || "$python" -c 'import swarmlet.node.daemon' 2>/dev/null || parts=$*
+  check_space $parts
+  echo $parts
+}
+
+# PART...: fails unless these fit, with their archives. A manager whose disk is full stops.
+check_space() {
+  needed_mb=0 directory=$base
+  for part; do
+    case $part in swarmlet-*) needed_mb=$((needed_mb + 50)) ;; *) needed_mb=$((needed_mb + 200)) ;; esac
+  done
+  until [ -d "$directory" ]; do directory=$(dirname "$directory"); done
+  free_mb=$(df -Pm "$directory" | awk 'END { print $4 }')
+  [ "$free_mb" -ge "$needed_mb" ] || fail "$directory has $free_mb MB free, and the release needs $needed_mb MB"
+}
+
+# PART...
+missing() {
+  parts=$(missing_parts "$@")
   report missing "$parts"
 }
 
-# Reports a new folder for archives, which `unpack` removes.
+# Reports a new folder for archives, which `unpack` removes. It replaces that of an interrupted run.
 stage() {
-  mkdir -p "$base"
+  lock
+  discard "$base"/staging.*
   report folder "$(mktemp -d "$base/staging.XXXXXX")"
 }
 
-# FOLDER: installs its archives beside the release that runs.
+# FOLDER [PART...]: installs these of its archives, or all, beside the release that runs.
 unpack() {
+  folder=$1
+  shift
+  # shellcheck disable=SC2046 # a list of names
+  [ "$#" != 0 ] || set -- $(archives_in "$folder")
   check_platform
-  for archive in "$1"/python-*.tar.gz; do
-    case ${archive##*/} in
-      *-"$(uname -m)"-* | 'python-*'*) ;;
-      *) fail "${archive##*/} is for another processor: make the bundle with --arch $(uname -m)" ;;
+  for part; do
+    case $part in
+      swarmlet-* | *-"$(uname -m)"-*) ;;
+      *) fail "$part is for another processor: make the bundle with --arch $(uname -m)" ;;
     esac
   done
   lock
   mkdir -p "$base/layers" "$base/releases"
-  for archive in "$1"/*.tar.gz; do
-    target=$(location "$(basename "$archive" .tar.gz)")
-    staging=$(mktemp -d "$base/staging.XXXXXX")
-    if ! quietly tar -xzf "$archive" -C "$staging"; then
-      rm -rf "$staging"
-      fail "cannot unpack ${archive##*/} in $base"
-    fi
+  work=$(mktemp -d "$base/staging.XXXXXX")
+  trap 'rm -rf "$work"; case $folder in "$base"/staging.*) rm -rf "$folder" ;; esac' EXIT
+  for part; do
+    mkdir "$work/$part"
+    quietly tar -xzf "$folder/$part.tar.gz" -C "$work/$part" || fail "cannot unpack $part.tar.gz in $base"
     # A release names its directories in these files.
-    if [ -e "$staging/pyvenv.cfg" ]; then
-      sed -i "1s|/opt/swarmlet|$base|" "$staging/pyvenv.cfg" "$staging/bin/swarmlet" "$staging"/lib/*/*/libraries.pth
+    if [ -e "$work/$part/pyvenv.cfg" ]; then
+      (cd "$work/$part" && sed -i "1s|/opt/swarmlet|$base|" pyvenv.cfg bin/swarmlet lib/*/*/libraries.pth)
     fi
     # After a power failure, the directory must not stand for files that are empty.
-    sync -f "$staging"
-    discard "$target"
-    mv "$staging" "$target"
+    sync -f "$work"
+    target=$(location "$part")
+    [ ! -e "$target" ] || mv "$target" "$work/$part.replaced"
+    mv "$work/$part" "$target"
   done
-  case $1 in "$base"/staging.*) rm -rf "$1" ;; esac
+}
+
+# FOLDER: prints the names of the parts whose archives it has.
+archives_in() {
+  for archive in "$1"/*.tar.gz; do basename "$archive" .tar.gz; done
 }
 
 # RELEASE [FLAG...]: has the service run it, by `system install` with these flags.
@@ -211,7 +244,8 @@ activate() {
   if [ "$previous" != "$release" ]; then
     # If the installer would refuse this host, the release that runs stays.
     [ -z "$previous$previous_program" ] || quietly "$base/$release/bin/swarmlet" system install --dry-run "$@"
-    [ -L "$base/good" ] || [ -z "$previous" ] || ln -s "$previous" "$base/good"
+    # A release of 0.12 has no layers, and its installer does not record that it has started.
+    [ -z "$previous" ] || [ -e "$base/$previous/layers" ] || ln -sfn "$previous" "$base/good"
     ln -sfn "$release" "$base/current"
   fi
   # A daemon records its version there before it writes anything else.
@@ -267,10 +301,12 @@ prune() {
 install() {
   report() { :; }
   [ "$(id -u)" = 0 ] || fail "this changes the host: run it as root"
-  archive=$(ls "$script_folder"/swarmlet-*.tar.gz)
-  name=$(basename "$archive" .tar.gz)
-  (unpack "$script_folder")
-  activate "${name#swarmlet-}" "$@"
+  bundled=$(archives_in "$script_folder")
+  [ "$(echo "$bundled" | wc -l)" = 3 ] ||
+    fail "$script_folder does not have the three archives of one release: delete it, and copy the bundle again"
+  parts=$(missing_parts $bundled)
+  [ -z "$parts" ] || (unpack "$script_folder" $parts)
+  activate "$(echo "$bundled" | sed -n 's/^swarmlet-//p')" "$@"
 }
 
 # A host that is a container has the boot id of another's kernel, but a first process of its own.

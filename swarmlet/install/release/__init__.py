@@ -2,5 +2,5 @@
 
 `lock` names the files, `downloads` fetches and verifies them, `layout` unpacks them, and `parts` makes the
 archives that `files/bootstrap.sh` installs. This runs on the user's computer, which need not be Linux, and
-never runs what it unpacks. So any computer can build for any server.
+runs no program that is meant for the server. So any computer can build for any server.
 """

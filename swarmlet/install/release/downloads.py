@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 lazy import rattler
-lazy from rattler.package_streaming import download_to_path
+lazy from rattler.package_streaming import download_to_writer
 
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.install.release.lock import lock_for, pip_target
@@ -23,6 +23,7 @@ from swarmlet.util.files import user_cache
 
 VARIABLE: Final = "SWARMLET_DOWNLOADS"
 """Names another folder for the files."""
+STALL_SECONDS: Final = 60.0
 
 
 def interpreter_files(machine: str) -> list[Path]:
@@ -39,7 +40,7 @@ def _verified(
     machine: str, digests: Mapping[str, str], fetch: Callable[[str, Mapping[str, str], Path], None]
 ) -> list[Path]:
     """Fetches the files that the folder lacks, and returns all of them if they have their digests."""
-    folder = Path(os.environ.get(VARIABLE) or user_cache() / "downloads", machine)
+    folder = Path(os.environ.get(VARIABLE) or user_cache() / "downloads", machine).absolute()
     paths = {name: folder / PurePosixPath(name).name for name in digests}
     if missing_digests := {name: digests[name] for name, path in paths.items() if not path.exists()}:
         folder.mkdir(parents=True, exist_ok=True)
@@ -72,23 +73,38 @@ def _verify(path: Path, expected_digest: str, hint: str) -> None:
 def _fetch_from_channel(machine: str, digests: Mapping[str, str], folder: Path) -> None:
     """Downloads conda packages into the folder. Raises Unavailable."""
 
-    async def fetch_all() -> None:
+    try:
         client = rattler.Client.from_config(rattler.Config.load_from_default_locations("swarmlet"))
         channel_url = rattler.Channel(lock_for(machine).channel).base_url
         for path in digests:
-            await download_to_path(client, channel_url + path, folder / PurePosixPath(path).name)
-
-    try:
-        asyncio.run(fetch_all())
+            asyncio.run(_download(client, channel_url + path, folder / PurePosixPath(path).name))
     except ModuleNotFoundError as error:
         raise Unavailable("a server's own Swarmlet downloads nothing, so use your computer's") from error
     except Exception as error:
         # rattler's errors have no common class, and a mirror's address may hold a password.
-        raise Unavailable(re.sub(r"//[^/\s]*@", "//", str(error))) from None
+        reason = re.sub(r"//[^/\s]*@", "//", str(error))
+        raise Unavailable(
+            f"{lock_for(machine).channel}: {reason}. Check this computer's connection, proxy and mirrors"
+        ) from None
+
+
+async def _download(client: rattler.Client, url: str, path: Path) -> None:
+    """Downloads a file, however slowly. Raises TimeoutError once nothing has arrived for `STALL_SECONDS`."""
+    with path.open("wb") as file:
+        download = asyncio.create_task(download_to_writer(client, url, file))
+        size_bytes = 0
+        while not (await asyncio.wait([download], timeout=STALL_SECONDS))[0]:
+            if file.tell() == size_bytes:
+                raise TimeoutError(f"nothing has arrived for {STALL_SECONDS:.0f} s")
+            size_bytes = file.tell()
+        download.result()
 
 
 def _fetch_from_index(machine: str, digests: Mapping[str, str], folder: Path) -> None:
-    """Downloads wheels and source archives into the folder. Raises Unavailable."""
+    """Downloads wheels and source archives into the folder. Raises Unavailable.
+
+    pip also fetches setuptools, to read the metadata of a source archive.
+    """
     requirements = folder / "requirements.txt"
     with requirements.open("w") as file:
         for name, digest in digests.items():

@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 BASE: Final = PurePosixPath("/opt/swarmlet")
-REVISION: Final = 1
+REVISION: Final = 2
 """Increase it when the same downloads give other files, so that servers get them again."""
 
 _NEEDED: Final = ("bin/python3.??", "lib/python3.??/*", "lib/lib*.so.*")
@@ -43,7 +43,7 @@ def write_interpreter(packages: Iterable[Path], directory: Path, location: PureP
 
 
 def write_libraries(packages: Iterable[Path], directory: Path) -> None:
-    """Unpacks wheels, and the Python package of each source archive, whose `setup.py` is never run."""
+    """Unpacks wheels, and the Python package of each source archive, which must be plain Python."""
     for package in packages:
         if package.suffix == ".whl":
             with zipfile.ZipFile(package) as wheel:
@@ -115,4 +115,6 @@ def _relocate(file: Path, entry: Mapping[str, str], location: PurePosixPath) -> 
     if entry["file_mode"] == "binary":
         file.write_bytes(re.sub(re.escape(placeholder) + rb"[^\0]*", relocated, file.read_bytes()))
     else:
-        file.write_bytes(file.read_bytes().replace(placeholder, prefix))
+        # Schedules may name time zones that only the host has, such as "localtime".
+        text = file.read_bytes().replace(placeholder + b"/share/zoneinfo", b"/usr/share/zoneinfo")
+        file.write_bytes(text.replace(placeholder, prefix))

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import tarfile
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,7 @@ from swarmlet.install.release.parts import bootstrap_script
 pytestmark = pytest.mark.integration
 
 MACHINE = os.uname().machine
+LIBRARIES = f"libraries-{MACHINE}-1"
 # As Debian's says it.
 APT_WITHOUT_INTERNET = """#!/bin/sh
 [ $1 = update ] || { echo "E: Unable to locate package docker.io" >&2; exit 100; }
@@ -26,7 +28,7 @@ class Host:
         self.root, self.base, self.state = root, root / "opt", root / "state"
         self.state.mkdir()
         (root / "settings").write_text(f'SWARMLET_OPTIONS="--state-dir {self.state}"\n')
-        self.program("systemctl", "exit 3")
+        self.program("systemctl", "echo failed")
         self.script = bootstrap_script().decode()
         places = {
             "PATH=": f"PATH={root}:",
@@ -125,20 +127,20 @@ def test_a_bundle_for_another_processor_is_refused(host):
 
 
 def test_a_part_is_missing_until_it_has_been_unpacked_whole(host):
-    archive = host.root / "bundle/libraries-1.tar.gz"
+    archive = host.root / f"bundle/{LIBRARIES}.tar.gz"
     write_archive(archive)
     content = archive.read_bytes()
     archive.write_bytes(content[:-1000])
 
-    assert "cannot unpack libraries-1.tar.gz" in host.step("unpack", archive.parent).stderr
-    assert host.reports("missing", "libraries-1", "swarmlet-1")["missing"].split() == [
-        "libraries-1",
+    assert f"cannot unpack {LIBRARIES}.tar.gz" in host.step("unpack", archive.parent).stderr
+    assert host.reports("missing", LIBRARIES, "swarmlet-1")["missing"].split() == [
+        LIBRARIES,
         "swarmlet-1",
     ]
 
     archive.write_bytes(content)
     assert host.step("unpack", archive.parent).returncode == 0
-    assert host.reports("missing", "libraries-1", "swarmlet-1")["missing"].split() == ["swarmlet-1"]
+    assert host.reports("missing", LIBRARIES, "swarmlet-1")["missing"].split() == ["swarmlet-1"]
 
 
 @pytest.mark.parametrize(("python", "missing"), [("exit 0", ""), ("exit 1", "python-1 swarmlet-1")])
@@ -203,17 +205,65 @@ def test_a_dry_run_selects_nothing(host):
     assert host.selected == "1"
 
 
-@pytest.mark.parametrize("is_running", [False, True], ids=["dead", "silent"])
-def test_a_daemon_that_does_not_answer_is_broken_only_if_it_does_not_run(host, is_running):
+@pytest.mark.parametrize(
+    ("state", "is_broken"), [("activating", True), ("failed", True), ("active", False), ("inactive", False)]
+)
+def test_a_daemon_that_does_not_answer_is_broken_only_if_it_has_ended_by_itself(host, state, is_broken):
     host.upgrade("1")
     (host.state / "node.json").write_text('{\n "node_id": "abc",\n "cluster_id": "def"\n}')
-    host.program("systemctl", "exit 0" if is_running else "exit 3")
+    host.program("systemctl", f"echo {state}")
 
     facts = host.reports("check")
 
-    assert [facts.get(name) for name in ("broken", "node_id", "release")] == (
-        [None] * 3 if is_running else ["yes", "abc", "1"]
+    expected = ["yes", "abc", "1"] if is_broken else [None] * 3
+    assert [facts.get(name) for name in ("broken", "node_id", "release")] == expected
+
+
+def test_parts_that_do_not_fit_on_the_disk_are_refused_before_any_change(host):
+    host.program("df", "echo; echo /dev/disk 1000 800 200 80% /")
+
+    assert (
+        "has 200 MB free, and the release needs 250" in host.step("missing", LIBRARIES, "swarmlet-1").stderr
     )
+    assert host.reports("missing", "swarmlet-1") == {"missing": "swarmlet-1"}
+    assert not host.base.exists()
+
+
+def test_an_interrupted_or_failed_copy_leaves_no_archives_to_pile_up(host):
+    interrupted_folder = Path(host.reports("stage")["folder"])
+    folder = Path(host.reports("stage")["folder"])
+    (folder / f"{LIBRARIES}.tar.gz").write_text("cut short")
+
+    assert not interrupted_folder.exists()
+    assert host.step("unpack", folder).returncode == 1
+    assert list(host.base.glob("staging.*")) == []
+
+
+def test_the_release_of_0_12_that_ran_last_is_kept_also_after_a_downgrade_to_it(host):
+    host.upgrade("abandoned")
+    host.program("opt/releases/0.12/bin/swarmlet", "true")
+    (host.base / "current").unlink()
+    (host.base / "current").symlink_to("releases/0.12")
+
+    host.upgrade("next")
+
+    assert host.names("releases") == ["0.12", "next"]
+
+
+def test_by_hand_only_missing_parts_are_unpacked_and_two_bundles_in_one_folder_are_refused(host):
+    host.upgrade("1", layer=LIBRARIES)
+    host.program("opt/releases/1/bin/python", "true")
+    host.program("id", "echo 0")
+    for name in (f"python-1-{MACHINE}-1", LIBRARIES, "swarmlet-1"):
+        write_archive(host.root / f"bundle/{name}.tar.gz")
+    (host.root / "bundle/bootstrap.sh").write_text(host.script)
+    install = ["env", f"SWARMLET_DIRECTORY={host.base}", "sh", host.root / "bundle/bootstrap.sh", "install"]
+
+    assert subprocess.run(install).returncode == 0
+    assert [path.parent.name for path in host.base.glob("*/*/file")] == [f"python-1-{MACHINE}-1"]
+
+    write_archive(host.root / "bundle/swarmlet-0.tar.gz")
+    assert "copy the bundle again" in subprocess.run(install, capture_output=True, text=True).stderr
 
 
 def test_a_package_failure_without_internet_names_that_cause_first(host, tmp_path):

@@ -3,6 +3,7 @@
 import functools
 import hashlib
 import http.server
+import socket
 import threading
 import zipfile
 
@@ -85,3 +86,13 @@ def test_a_failed_download_names_the_way_without_the_internet(mirror, files_of, 
 
     with pytest.raises(SwarmletError, match=r"(?s)cannot download.*set SWARMLET_DOWNLOADS"):
         files_of("x86_64")
+
+
+def test_a_channel_that_never_responds_ends_the_download(mirror, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        lock = downloads.lock_for("x86_64")._replace(channel=f"http://127.0.0.1:{listener.getsockname()[1]}")
+        monkeypatch.setattr(downloads, "lock_for", lambda _: lock)
+        monkeypatch.setattr(downloads, "STALL_SECONDS", 0.2)
+
+        with pytest.raises(SwarmletError, match="nothing has arrived"):
+            downloads.interpreter_files("x86_64")
