@@ -138,7 +138,7 @@ class Agent:
         self._running: asyncio.Task[None] | None = None
         self._watched_paths: list[str] = []
         self._period_seconds = 0.0
-        self._period_changed = asyncio.Event()
+        self._heartbeat_due = asyncio.Event()
         self._departure: pb.Departure | None = None
         self.is_announced = False
         """Whether the managers have stored what `announce` was called with."""
@@ -389,6 +389,8 @@ class Agent:
                         examinations.begin(message.network_examination)
                     case "call":
                         calls.begin(message.call)
+                    case "heartbeat_request":
+                        self._heartbeat_due.set()
                     case "session":
                         self._take_session_info(message.session)
         finally:
@@ -472,11 +474,11 @@ class Agent:
             await session.send(pb.AgentMessage(heartbeat=pb.Heartbeat()))
             if self._clock.is_due():
                 await session.send(pb.AgentMessage(clock=self._clock.report()))
-            self._period_changed.clear()
+            self._heartbeat_due.clear()
             try:
                 # A new period applies at once: the manager already expects heartbeats at the new rate.
                 async with asyncio.timeout(self._period_seconds):
-                    await self._period_changed.wait()
+                    await self._heartbeat_due.wait()
             except TimeoutError:
                 continue
 
@@ -547,7 +549,7 @@ class Agent:
         self._worker.returned_at = info.node.status.returned_at
         self.is_announced = info.node.description.departure == self._departure
         self._period_seconds = info.heartbeat_period_ns / 1e9
-        self._period_changed.set()
+        self._heartbeat_due.set()
         self._meter.measure(info.measured_service_ids, info.measure_interval_ns / 1e9)
         if info.watched_paths != self._watched_paths:
             self._watched_paths = list(info.watched_paths)

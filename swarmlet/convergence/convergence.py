@@ -31,6 +31,7 @@ from swarmlet.convergence.goal import (
     monitor_of,
 )
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
+from swarmlet.convergence.serving import check_serving
 from swarmlet.convergence.slot_history import SlotHistory
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.convergence.unplaced import awaits_node, describe_unplaced, excused_seconds
@@ -235,6 +236,8 @@ class Convergence:
             service, now_seconds, of_all_revisions=is_stopped and not self._has_rolled
         )
         status.is_over = (is_stopped and self._has_rolled) or self._is_over(status, now_seconds)
+        if status.is_over:
+            check_serving(self._goal, status)
         if status.is_over or not status.total:
             self._await_stopping(status, now_seconds)
         if is_stopped:
@@ -504,7 +507,8 @@ class Convergence:
         awaited = [slot for slot in status.slots.values() if not self._has_paused_revision(service, slot)]
         if not all(slot.is_settled for slot in awaited) or len(status.slots) != status.total:
             status.unplaced = describe_unplaced(status, self._excused(status))
-            return bool(status.unplaced) or self._is_tolerated(status)
+            status.tolerated = "" if status.unplaced else self._describe_tolerated(status)
+            return bool(status.unplaced or status.tolerated)
         if not self._goal.is_changed or self._has_rolled or is_job(service.spec.mode):
             return True
         # The cluster may be about to replace these tasks, or to add others.
@@ -535,15 +539,15 @@ class Convergence:
         node = self._nodes().get(task.node_id)
         return node is not None and node.status.state == pb.NODE_STATE_DOWN
 
-    def _is_tolerated(self, status: ConvergenceStatus) -> bool:
-        """Whether no more tasks fail than the update's configuration tolerates."""
+    def _describe_tolerated(self, status: ConvergenceStatus) -> str:
+        """Describes the failing slots if the update's configuration tolerates that many; else returns ""."""
         config = status.service.spec.update_config
         if not (self._has_rolled and config.max_failure_ratio and 0 < status.total <= len(status.slots)):
-            return False
-        failing = sum(not slot.is_settled for slot in status.slots.values())
-        return tolerates(config, failing / status.total) and all(
-            slot.is_settled or slot.trouble for slot in status.slots.values()
-        )
+            return ""
+        failing = [(slot.name, slot.trouble) for slot in status.slots.values() if not slot.is_settled]
+        if not tolerates(config, len(failing) / status.total) or not all(trouble for _, trouble in failing):
+            return ""
+        return format_failures(together(failing))
 
     def _check_given_up(self, status: ConvergenceStatus, now: float) -> None:
         """Raises NotConverged once a task has failed that will not be replaced, or not within the timeout."""

@@ -39,6 +39,8 @@ class Goal:
     """Whether the command has changed it, so that the cluster may be about to replace its tasks."""
     must_complete: bool = False
     """Whether others wait for its tasks to complete, even if it is not a job."""
+    must_serve: bool = False
+    """Whether it takes a route over from a server, so that an exit with 0 is a failure."""
     accepts_pause: bool = False
     """Whether the command, like `scale`, asks for no revision, so that an earlier failure is not its own."""
     has_rolled: bool = False

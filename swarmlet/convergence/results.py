@@ -82,6 +82,8 @@ class ConvergenceStatus:
     """Which published ports do not answer yet, although all tasks run."""
     unplaced: str = ""
     """The slots that had no node before the command and have none now, with the reason."""
+    tolerated: str = ""
+    """The slots that keep failing within the update's failure ratio, with the reason."""
     outdated: str = ""
     """Which paused nodes keep an earlier revision of a global service."""
     gate: str = ""

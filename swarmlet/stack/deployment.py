@@ -7,6 +7,7 @@ reached keeps all that it had, and the same stack can be planned and deployed ag
 from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, Protocol
@@ -120,9 +121,7 @@ class Deployment:
         # The last tasks of a service that was just removed may still use the volumes of the new one.
         await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})
         for key, service in plan.untouched.items():
-            self._progress.follow(
-                key, Goal(service, is_changed=False, must_complete=key in plan.stack.completing)
-            )
+            self._follow(key, Goal(service, is_changed=False))
         postponed = _postponed(plan.services, plan.moves, plan.stack.completing)
         postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
         for change in list(self.pending.values()):
@@ -285,13 +284,15 @@ class Deployment:
         del self.pending[change.key]
         for warning in warnings:
             self._progress.warn(warning)
-        goal = Goal(
-            service,
-            is_changed=is_changed,
-            must_complete=change.key in self._plan.stack.completing,
-            accepts_pause=not (self._plan.is_deployment or change.revision),
-        )
-        self._progress.follow(change.key, goal)
+        accepts_pause = not (self._plan.is_deployment or change.revision)
+        self._follow(change.key, Goal(service, is_changed=is_changed, accepts_pause=accepts_pause))
+
+    def _follow(self, key: str, goal: Goal) -> None:
+        """Starts watching the service, and adds to its goal what the plan's other services need of it."""
+        sources = (move.source for move in self._plan.moves if move.target == key)
+        must_serve = any(source.known_ports.listening for source in sources)
+        must_complete = key in self._plan.stack.completing
+        self._progress.follow(key, replace(goal, must_complete=must_complete, must_serve=must_serve))
 
     def _needs_update(self, change: ServiceChange, service: pb.Service) -> bool:
         """Whether the service has to be sent an update.

@@ -1370,6 +1370,7 @@ class ManagerMessage(_message.Message):
     ASSIGNMENTS_PART_FIELD_NUMBER: _builtins.int
     CALL_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_REQUEST_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def session(self) -> Global___SessionInfo: ...
     @_builtins.property
@@ -1390,6 +1391,10 @@ class ManagerMessage(_message.Message):
     def call(self) -> _operations_pb2.AgentCall: ...
     @_builtins.property
     def end(self) -> Global___SessionEnd: ...
+    @_builtins.property
+    def heartbeat_request(self) -> Global___Heartbeat:
+        """Asks for a heartbeat ahead of the next regular one. Agents of 0.12 ignore it."""
+
     def __init__(
         self,
         *,
@@ -1402,12 +1407,13 @@ class ManagerMessage(_message.Message):
         assignments_part: Global___Assignments | None = ...,
         call: _operations_pb2.AgentCall | None = ...,
         end: Global___SessionEnd | None = ...,
+        heartbeat_request: Global___Heartbeat | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "assignments_part", b"assignments_part", "call", b"call", "confirmation", b"confirmation", "end", b"end", "heartbeat_ack", b"heartbeat_ack", "log_subscription", b"log_subscription", "message", b"message", "network_examination", b"network_examination", "session", b"session"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "assignments_part", b"assignments_part", "call", b"call", "confirmation", b"confirmation", "end", b"end", "heartbeat_ack", b"heartbeat_ack", "heartbeat_request", b"heartbeat_request", "log_subscription", b"log_subscription", "message", b"message", "network_examination", b"network_examination", "session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "assignments_part", b"assignments_part", "call", b"call", "confirmation", b"confirmation", "end", b"end", "heartbeat_ack", b"heartbeat_ack", "log_subscription", b"log_subscription", "message", b"message", "network_examination", b"network_examination", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "assignments_part", b"assignments_part", "call", b"call", "confirmation", b"confirmation", "end", b"end", "heartbeat_ack", b"heartbeat_ack", "heartbeat_request", b"heartbeat_request", "log_subscription", b"log_subscription", "message", b"message", "network_examination", b"network_examination", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["session", "assignments", "confirmation", "log_subscription", "heartbeat_ack", "network_examination", "assignments_part", "call", "end"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["session", "assignments", "confirmation", "log_subscription", "heartbeat_ack", "network_examination", "assignments_part", "call", "end", "heartbeat_request"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

@@ -99,7 +99,7 @@ def _outcome_of(awaited: PendingService) -> tuple[str, str]:
         return "pending", ""
     if gate := awaited.outlook.gate:
         return "held" if state == pb.UPDATE_STATE_HELD else "paused", gate
-    return "converged", awaited.outlook.unplaced
+    return "converged", awaited.outlook.unplaced or awaited.outlook.tolerated
 
 
 def _success_line(result: CommandResult) -> str:

@@ -293,6 +293,8 @@ class ServiceWaiter:
                 warnings.append(f"Not waiting for the run: see `swarmlet service ps {awaited.name}`")
             if status.outdated:
                 warnings.append(f"Warning: service {awaited.name}: {status.outdated}")
+            if status.tolerated:
+                warnings.append(f"Warning: the update's failure ratio tolerates {status.tolerated}")
             if status.unplaced:
                 warnings.append(f"Warning: still waiting for a node: {status.unplaced}")
             if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:

@@ -101,7 +101,6 @@ class Dispatcher:
         self.draining = DrainingTasks(store, self.sessions)
         self.statuses = StatusWriter(store, now=now)
         self._liveness = Liveness(store, now=now, period_seconds=self._period_seconds)
-        self.has_reported = self._liveness.has_reported
         self._copies = Copies(store, self._liveness, managers)
         self._descriptions = Descriptions(store)
         self._clocks = NodeClocks(store, now=now)
@@ -136,6 +135,16 @@ class Dispatcher:
     def is_large(self) -> bool:
         """Whether the swarm is large enough for relays. Valid on followers too."""
         return len(self.store.view.nodes) >= transport_switch.LARGE_NODES_MIN
+
+    def has_reported(self, node_id: str, since: datetime | None = None) -> bool:
+        """Whether the stored states of the node's tasks are up to date.
+
+        With `since`, the node must have sent a message after that time, and is asked for one if it has not.
+        """
+        if since is None or not self._liveness.has_reported(node_id):
+            return self._liveness.has_reported(node_id)
+        session = self.sessions.get(node_id)
+        return session is not None and session.is_heard_within((self._now() - since).total_seconds())
 
     async def begun(self) -> None:
         """Waits until this manager is the leader and accepts sessions."""
@@ -522,6 +531,7 @@ class Dispatcher:
         """Handles a message from the agent; an invalid one ends its session."""
         if session.closed.is_set() or not self.leads:
             return
+        session.note_message()
         self._liveness.record_heartbeat(session.node_id, session.period_seconds)
         self._copies.heard(session.node_id)
         try:
@@ -531,6 +541,7 @@ class Dispatcher:
 
     def receive_heartbeat(self, session: Session) -> None:
         """Handles a heartbeat that another manager has already answered."""
+        session.note_message()
         self._liveness.record_heartbeat(session.node_id, session.period_seconds)
         self._copies.heard(session.node_id)
         self.heartbeat_delay_seconds.observe(session.note_heartbeat())

@@ -156,6 +156,8 @@ class Session:
         self._info_due = True
         self._ack_due = False
         self._heartbeat_due = math.inf
+        self._heard_at = asyncio.get_running_loop().time()
+        self._is_heartbeat_requested = False
         self._confirmations: list[int] = []
         self._requested: list[pb.ManagerMessage] = []
         self._is_send_scheduled = False
@@ -225,6 +227,19 @@ class Session:
             self.schedule_send()
         else:
             self._sink.send(HEARTBEAT_ACK)
+
+    def note_message(self) -> None:
+        """Records that the agent has sent a message of any kind."""
+        self._heard_at, self._is_heartbeat_requested = asyncio.get_running_loop().time(), False
+
+    def is_heard_within(self, seconds: float) -> bool:
+        """Whether the agent has sent a message in the last `seconds`. If not, requests a heartbeat, once."""
+        if asyncio.get_running_loop().time() - self._heard_at <= seconds:
+            return True
+        if not self._is_heartbeat_requested:
+            self._is_heartbeat_requested = True
+            self.send_request(pb.ManagerMessage(heartbeat_request=pb.Heartbeat()))
+        return False
 
     def note_heartbeat(self) -> float:
         """Records a heartbeat, and returns how many seconds late it came."""

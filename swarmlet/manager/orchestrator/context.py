@@ -50,6 +50,8 @@ A misconfigured task, as with a wrong argument or a missing variable, exits with
 """
 REPORT_POLL = timedelta(seconds=0.5)
 """How often to poll whether a node has reported to the leader. No change in the store signals a report."""
+HEARTBEAT_POLL_MIN = timedelta(milliseconds=20)
+"""The first pause of that poll after a heartbeat was requested. It doubles from there."""
 
 
 class PlanContext:
@@ -151,15 +153,20 @@ class PlanContext:
         """
         return self.is_paced and not self.budget.is_set and self.is_good(task) and bool(self._good_tasks)
 
-    def wait_for_report(self, task: pb.Task) -> Wait | None:
-        """Returns the wait for the task's node to get in touch with this leader; None if it is.
+    def wait_for_report(self, task: pb.Task, since: datetime | None = None) -> Wait | None:
+        """Returns the wait for the task's node to report to this leader, after `since` if given; else None.
 
-        After a failover, a task that has crashed in the meantime is still stored as running.
+        A task that has crashed is still stored as running after a failover, and while its node misses
+        heartbeats. Only a message from after a monitor time shows that the task has outlasted it.
         """
-        if self._has_reported(task.node_id):
+        # A time in the future was written by a clock that has been set back since.
+        since = since if since is not None and since <= self.now else None
+        if self._has_reported(task.node_id, since):
             return None
-        reason = f"{self.view.hostname(task.node_id)} has yet to report to the leader."
-        return Wait(reason, until=self.now + REPORT_POLL)
+        pause = REPORT_POLL if since is None else min(max(self.now - since, HEARTBEAT_POLL_MIN), REPORT_POLL)
+        return Wait(
+            f"{self.view.hostname(task.node_id)} has yet to report to the leader.", since, self.now + pause
+        )
 
     def stops_first(self, old: pb.Task, act: Act = Act.UPDATE) -> bool:
         """Whether the task has to stop before its successor starts."""

@@ -7,6 +7,8 @@ services within a deployment.
 """
 
 from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global, is_job
@@ -17,11 +19,16 @@ from swarmlet.store.tables import Tables
 
 WAIT_SECONDS_MAX = 120
 
-type HasReported = Callable[[str], bool]
-"""Whether the stored states of a node's tasks are up to date. After a boot they still say Running."""
+
+class HasReported(Protocol):
+    def __call__(self, node_id: str, since: datetime | None = None, /) -> bool:
+        """Whether the stored states of a node's tasks are up to date. After a boot they still say Running.
+
+        With `since`, the node must also have sent a message after that time.
+        """
 
 
-def assume_reported(_node_id: str) -> bool:
+def assume_reported(_node_id: str, _since: datetime | None = None) -> bool:
     """The default `HasReported`: treats the stored task states of every node as up to date."""
     return True
 

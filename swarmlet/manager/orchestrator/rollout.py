@@ -40,6 +40,7 @@ from swarmlet.rules.tasks.slot_tasks import (
     age_order,
     ended_by_itself,
     is_done,
+    is_lost,
     reached_running_at,
     waits_for_node,
 )
@@ -77,6 +78,9 @@ def update_actions(context: PlanContext, slots: list[SlotUpdate]) -> list[Action
         return [wait for slot in slots for wait in waits_of(context, slot)]
     if actions := batch_actions(context, slots) or monitor_waits(context, slots):
         return list(actions)
+    if len(slots) < context.service.spec.mode.replicated.replicas:
+        # This same plan creates the other slots.
+        return [Wait()]
     is_verified = not any(slot.failed for slot in slots) and not _waits_to_run_well(
         context, (slot.slot for slot in slots)
     )
@@ -242,9 +246,8 @@ def _waits_to_stay_up(context: PlanContext, tasks: Iterable[pb.Task], duration: 
         if context.is_done(task) or (since and ended_by_itself(task) and ended_at(task) - since > duration):
             return []
         if since and is_ready(task) and context.is_viable(task):
-            wait = wait_for(_keep_running(duration), since, duration, context.now) or context.wait_for_report(
-                task
-            )
+            wait = wait_for(_keep_running(duration), since, duration, context.now)
+            wait = wait or context.wait_for_report(task, since + duration)
             if wait is None:
                 return []
             waits.append(wait)
@@ -262,8 +265,29 @@ def monitor_waits(context: PlanContext, slots: list[SlotUpdate]) -> list[Wait]:
     if done_at and (wait := wait_for(_keep_running(context.monitor), done_at, context.monitor, context.now)):
         return [wait]
     unready = [wait for slot in filter(_awaits_readiness, watched) for wait in waits_of(context, slot)]
-    reports = (context.wait_for_report(slot.task) for slot in watched if is_running(slot.task))
-    return unready or [wait for wait in reports if wait is not None]
+    return unready or [wait for slot in watched for wait in _waits_for_evidence(context, slot)]
+
+
+def _waits_for_evidence(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
+    """Returns no waits once it is known how the slot's new task has fared in its monitor time.
+
+    A task that has yet to start has shown nothing, and neither has one whose node was lost meanwhile. A slot
+    without a node has its own deadline.
+    """
+    if slot.failed is not None or not slot.slot.current or waits_for_node(slot.task):
+        return []
+    if slot.reached_at is None:
+        return [] if slot.slot.phase is Phase.BLOCKED else waits_of(context, slot)
+    attempts = slot.slot.attempts()
+    if any(map(is_lost, attempts)):
+        waits = _waits_to_stay_up(context, attempts, context.monitor)
+        return waits and [*waits, *waits_of(context, slot)]
+    wait = (
+        context.wait_for_report(slot.task, slot.reached_at + context.monitor)
+        if is_running(slot.task)
+        else None
+    )
+    return [] if wait is None else [wait]
 
 
 def _keep_running(duration: timedelta) -> str:

@@ -172,7 +172,8 @@ def _hand_over(context: PlanContext, old: pb.Task, new: pb.Task) -> Action:
         )
         reason = f"{new.name} has to keep running for a moment before its predecessor stops."
         wait = wait_for(reason, time_of(ready_since(new)), overlap, context.now)
-        wait = wait or (context.wait_for_report(new) if context.awaits_first_batch else None)
+        if wait is None and context.awaits_first_batch:
+            wait = context.wait_for_report(new, time_of(ready_since(new)) + overlap)
         return wait or ask_to_stop(context, old, "its successor is ready")
     if context.node_fit(old) is NodeFit.LEAVING:
         return _leave(context, old, new)

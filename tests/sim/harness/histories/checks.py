@@ -457,14 +457,7 @@ def bad_release_leaves_a_renamed_route_served(record: Record) -> Verdicts:
     needs_port = any(aim.has_port for aims in record.aims.values() for aim in aims)
     if not (is_renamed and record.status and is_served(record.before)):
         return
-    may_pass = any(record.may_pass(key, aim) for key, aims in record.aims.items() for aim in aims)
-    if not record.exempts_any(
-        {
-            Exempt.ONE_OWNER_PER_PORT: needs_port,
-            Exempt.DISTURBED: record.is_disturbed,
-            Exempt.PASSES_FOR_GOOD: may_pass,
-        }
-    ):
+    if not record.exempts_any({Exempt.ONE_OWNER_PER_PORT: needs_port, Exempt.DISTURBED: record.is_disturbed}):
         yield is_served(record.after), "no service of the route has a good replica"
 
 

@@ -236,9 +236,11 @@ async def operating(directory: Path, seed: int = 0, **options: Any) -> AsyncIter
 
 
 @asynccontextmanager
-async def on_workers(name: str, directory: Path, **case: Any) -> AsyncIterator[MemberOperator]:
-    """A setting for `story`: three workers run all tasks. The operator has the story's case."""
-    async with operating(directory) as operator:
+async def on_workers(
+    name: str, directory: Path, world: dict[str, Any] | None = None, **case: Any
+) -> AsyncIterator[MemberOperator]:
+    """A setting for `story`: workers run all tasks, by default three. The operator has the story's case."""
+    async with operating(directory, **world or {}) as operator:
         operator.case = case
         await operator.run("node update --availability pause m0")
         try:

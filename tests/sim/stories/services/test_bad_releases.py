@@ -1,7 +1,9 @@
 """What a bad release costs with default settings, where its rollback leads, and what commands say of it."""
 
 import asyncio
+import json
 import re
+from functools import partial
 
 import pytest
 
@@ -150,6 +152,51 @@ async def test_a_wait_monitors_the_replicas_that_a_rollback_has_only_added(opera
     )
 
     assert (await operator.run("service wait --wait-timeout 30s web")).status == 1
+
+
+@story(on_workers, {"image": "early:1", "state": "PAUSED"}, {"image": "ok:1", "state": "COMPLETED"})
+async def test_a_rollback_that_only_adds_replicas_ends_when_they_have_proved_themselves(operator):
+    await run_all(operator, f"{CREATE} --replicas 3 {operator.case['image']}", "service scale web=0")
+
+    await run_all(operator, "service rollback -d web")
+    await operator.world.until(lambda: state_of(operator) != pb.UPDATE_STATE_ROLLBACK_STARTED, 60)
+
+    assert pb.UpdateState.Name(state_of(operator)) == f"UPDATE_STATE_ROLLBACK_{operator.case['state']}"
+    assert operator.case["state"] == "PAUSED" or operator.images() == {"ok:1": 3}
+
+
+with_default_timers = partial(on_workers, world={"workers": 4, "heartbeat_seconds": 5, "election_seconds": 5})
+
+
+@story(
+    with_default_timers,
+    {"replicas": 4, "flags": "", "crash": 3.5},
+    {"replicas": 1, "flags": "", "crash": 3.5},
+    {"replicas": 1, "flags": "--update-monitor 20s", "crash": 18.5},
+)
+async def test_a_task_whose_node_misses_heartbeats_does_not_pass_the_monitor_time(operator):
+    replicas, crash_seconds = operator.case["replicas"], operator.case["crash"]
+    await run_all(operator, f"{WAITING_CREATE} --replicas {replicas} {operator.case['flags']} ok:1")
+    start_as(operator, Behaviour(start_seconds=0.5, run_seconds=crash_seconds, exit_code=1))
+    updating = asyncio.ensure_future(operator.run(f"{WAITING_UPDATE} --image ok:2 web"))
+    await operator.world.until(lambda: "ok:2" in operator.images(), 60)
+    await asyncio.sleep(crash_seconds - 0.5)
+
+    operator.world.crash(containers(operator, "ok:2")[0].node_id, power=True)
+
+    assert (await updating).status == 1 and state_of(operator) == pb.UPDATE_STATE_PAUSED
+    assert len(good_tasks(operator)) == replicas - 1
+
+
+@story(with_default_timers)
+async def test_a_good_release_does_not_wait_for_the_next_regular_heartbeat(operator):
+    await run_all(operator, f"{WAITING_CREATE} ok:1")
+
+    await run_all(operator, f"{WAITING_UPDATE} --image ok:2 web")
+
+    (task,) = operator.running()
+    completed_at = operator.services()[0].update_status.completed_at
+    assert 5 <= (completed_at.ToDatetime() - task.running_since.ToDatetime()).total_seconds() < 5.3
 
 
 @story(on_workers)
@@ -423,6 +470,20 @@ async def test_a_tolerated_failure_stays_tolerated_however_often_it_restarts(ope
     await asyncio.sleep(180)
 
     assert state_of(operator) == pb.UPDATE_STATE_COMPLETED
+
+
+@story(on_workers)
+async def test_the_command_and_a_later_wait_name_a_replica_whose_failure_is_tolerated(operator):
+    await run_all(operator, f"{WAITING_CREATE} --replicas 2 --update-max-failure-ratio 0.5 ok:1")
+    crashing = Behaviour(run_seconds=1, exit_code=1)
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda task: crashing if task.slot == 2 else Behaviour()
+
+    for command in (f"{WAITING_UPDATE} --image ok:2", "service wait"):
+        result = await operator.run(f"{command} --format json web")
+
+        assert result.status == 0 and re.search(r"Warning: .*tolerates.*web\.2", result.stderr)
+        assert "web.2" in json.loads(result.stdout)["Services"][0]["Reason"]
 
 
 @story(on_workers)

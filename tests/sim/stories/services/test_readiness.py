@@ -5,7 +5,9 @@ engines, without the statuses of the tasks.
 """
 
 import asyncio
+import json
 import math
+import re
 import sys
 from contextlib import asynccontextmanager
 from unittest import mock
@@ -198,6 +200,29 @@ async def test_a_release_that_listens_only_on_loopback_is_rolled_back(site):
 
     assert result.status == 1 and "was rolled back" in result.stderr
     assert (site.fewest, len(site.listening())) == (site.case["fewest"], 3)
+
+
+@story(site)
+async def test_a_first_deployment_that_listens_only_on_loopback_fails_as_late_as_an_update(site):
+    began = site.world.time()
+
+    result = await site.run("service create --no-resolve-image --name web -p 8000:80 loopback:0")
+
+    assert result.status == 1 and "127.0.0.1:80" in result.stderr
+    assert 60 <= site.world.time() - began < 75
+    assert (await site.run("service wait web")).status == 1
+    assert (await site.run(re.search("`swarmlet (.*--no-port-check.*)`", result.stderr)[1])).status == 0
+
+
+@story(
+    site,
+    {"line": "-p 8000:80 web:100"},
+    {"line": "loopback:0"},
+    {"line": "-p 8000:9090 loopback:0"},
+    {"line": "-p 8000:80 --no-port-check loopback:0"},
+)
+async def test_a_first_deployment_succeeds_unless_a_published_port_is_known_to_be_on_loopback(site):
+    assert (await site.run(f"service create --no-resolve-image --name web {site.case['line']}")).status == 0
 
 
 @story(site, {"seconds": 20}, {"seconds": 80})
@@ -663,3 +688,26 @@ async def test_an_update_goes_on_after_a_tolerated_task_that_never_listens(site)
     assert (await site.update("loopback:0")).status == 1
 
     assert "The update is paused" in "\n".join(site.operator.story)
+
+
+async def deploy_routed(site, name, image):
+    service = {"image": image, "x-swarmlet": {"routes": ["shop.invalid:80"]}}
+    (file := site.directory / "compose.yaml").write_text(json.dumps({"services": {name: service}}))
+    return await site.run(f"compose -f {file} -p shop up --pull never --remove-orphans --wait-timeout 45s")
+
+
+@story(site_with_routes, {"first": "web:0", "status": 1}, {"first": "worker:0", "status": 0})
+async def test_a_renamed_service_that_exits_with_0_gets_the_route_only_if_no_server_has_it(site):
+    await site.run("swarm update --router-constraint-add node.hostname==none")
+    for host in site.world.hosts.values():
+        host.engine.behaviour = lambda task: Behaviour(
+            run_seconds=1 if "worker" in task.spec.container_spec.image else None
+        )
+    assert (await deploy_routed(site, "web", site.case["first"])).status == 0
+    await asyncio.sleep(15)
+
+    for _ in range(2):
+        result = await deploy_routed(site, "site", "worker:0")
+
+        assert result.status == site.case["status"] == len(site.listening())
+        assert not result.status or "shop_site.1: ended with exit code 0" in result.stderr

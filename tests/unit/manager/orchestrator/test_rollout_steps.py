@@ -193,6 +193,8 @@ def test_an_exhausted_disruption_budget_allows_only_start_first_replacements(nod
         "monitored after two": ([gone(), gone(), new(ran=-4)], UPDATING, 1),
         "monitor over": ([gone(), new(ran=-5)], COMPLETED, None),
         "added": ([new(ran=-1)], UPDATING, 4),
+        "added, starting": ([new(1, STARTING)], UPDATING, None),
+        "added, no node": ([unplaced(new, created=-1)], COMPLETED, None),
         "restarted": ([gone(), crashed(ran=-50), new(ran=-1)], COMPLETED, None),
         "old task never ran": ([old(1, PENDING, node=""), new()], COMPLETED, None),
         "given up": ([old(), crashed(ended=-4)], UPDATING, 1),
@@ -209,7 +211,9 @@ def test_an_exhausted_disruption_budget_allows_only_start_first_replacements(nod
     },
 )
 def test_an_update_completes_when_every_replaced_slot_has_been_monitored(tasks, expected, requeue):
-    state = after_rollout_plan(web(2, update_config=CONTINUE), *tasks)
+    replicas = len({task.slot for task in tasks})
+
+    state = after_rollout_plan(web(replicas, update_config=CONTINUE), *tasks)
 
     assert (state.status.state, state.requeue) == (expected, requeue)
     assert state.status.HasField("completed_at") == (expected == COMPLETED)
