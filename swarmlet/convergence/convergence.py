@@ -237,7 +237,7 @@ class Convergence:
         )
         status.is_over = (is_stopped and self._has_rolled) or self._is_over(status, now_seconds)
         if status.is_over:
-            check_serving(self._goal, status)
+            check_serving(self._goal, status, self._timeout)
         if status.is_over or not status.total:
             self._await_stopping(status, now_seconds)
         if is_stopped:

@@ -1,18 +1,19 @@
-"""Fails a new service whose tasks have settled, but are known to serve nobody. Pure.
+"""Fails a service whose tasks have settled, but are known to serve nobody. Pure.
 
-An update compares its tasks with those of the last good revision. A new service has no such revision.
+An update notices that by comparison with the last good revision. A new service has no such revision.
 """
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.convergence.goal import Goal
 from swarmlet.convergence.results import ConvergenceStatus, NotConverged
-from swarmlet.rules.services.readiness import ELSEWHERE_SECONDS, published_ports
+from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.services.readiness import ELSEWHERE_SECONDS, published_ports, start_period_seconds
 from swarmlet.rules.tasks.closed_ports import describe_closed
 from swarmlet.rules.tasks.task_errors import format_failures, together
 
 
-def check_serving(goal: Goal, status: ConvergenceStatus) -> None:
+def check_serving(goal: Goal, status: ConvergenceStatus, timeout: WaitTimeout) -> None:
     """Raises NotConverged if no task serves what the service must. Reopens the wait while they still may."""
     service, slots = status.service, status.slots.values()
     if not slots:
@@ -20,11 +21,11 @@ def check_serving(goal: Goal, status: ConvergenceStatus) -> None:
     if goal.must_serve and all(slot.is_done for slot in slots):
         reason = "ended with exit code 0, but has to keep running to take over a route"
         raise NotConverged(format_failures(together((slot.name, reason) for slot in slots)))
-    is_first_deployment = not (service.HasField("previous_spec") or service.update_status.state)
     reasons = [(slot.name, _describe_loopback(service, slot.task)) for slot in slots]
-    if not is_first_deployment or not all(reason for _, reason in reasons):
+    if goal.accepts_pause or not all(reason for _, reason in reasons):
         return
-    if status.running_seconds >= ELSEWHERE_SECONDS:
+    limit_seconds = max(ELSEWHERE_SECONDS, *(start_period_seconds(slot.task) for slot in slots))
+    if status.running_seconds >= (timeout.seconds if timeout.is_for_all else limit_seconds):
         raise NotConverged(
             f"{format_failures(together(reasons))}\nIf the port is closed on purpose, run "
             f"`swarmlet service update --no-port-check {service.spec.name}`"

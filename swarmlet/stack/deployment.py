@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
+from swarmlet.api.taskstate import is_running
 from swarmlet.compose.up.names import service_name
 from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.convergence.goal import Goal
@@ -78,6 +79,8 @@ class Deployment:
         self._is_edit = is_edit
         self._ids = dict(plan.ids)
         self._moving = sorted({route_name(move.route) for move in plan.moves})
+        self._must_serve: set[str] = set()
+        """The keys of the services that take a route over from one with a running task."""
         self._other_users = {change.key for change in plan.other_users}
         # Docker's `stack deploy` names unchanged services too. If all are, that would mislead.
         has_changes = any(change.starts_rollout for change in plan.services)
@@ -118,6 +121,9 @@ class Deployment:
             self._progress.report(
                 f"Moving route {route_name(move.route)} from {move.source.spec.name} to {target}"
             )
+            of_source = pb.Filter(key="service", values=[move.source.id])
+            if any(map(is_running, (await self._cluster("list_tasks", filters=[of_source])).tasks)):
+                self._must_serve.add(move.target)
         # The last tasks of a service that was just removed may still use the volumes of the new one.
         await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})
         for key, service in plan.untouched.items():
@@ -289,9 +295,7 @@ class Deployment:
 
     def _follow(self, key: str, goal: Goal) -> None:
         """Starts watching the service, and adds to its goal what the plan's other services need of it."""
-        sources = (move.source for move in self._plan.moves if move.target == key)
-        must_serve = any(source.known_ports.listening for source in sources)
-        must_complete = key in self._plan.stack.completing
+        must_complete, must_serve = key in self._plan.stack.completing, key in self._must_serve
         self._progress.follow(key, replace(goal, must_complete=must_complete, must_serve=must_serve))
 
     def _needs_update(self, change: ServiceChange, service: pb.Service) -> bool:

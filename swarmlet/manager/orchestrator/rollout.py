@@ -40,7 +40,6 @@ from swarmlet.rules.tasks.slot_tasks import (
     age_order,
     ended_by_itself,
     is_done,
-    is_lost,
     reached_running_at,
     waits_for_node,
 )
@@ -258,9 +257,8 @@ def monitor_waits(context: PlanContext, slots: list[SlotUpdate]) -> list[Wait]:
     """Returns no waits once the monitor time of all new tasks is over."""
     if again := [slot for slot in slots if slot.is_tried_again]:
         return [wait for slot in again for wait in waits_of(context, slot)]
-    watched = [slot for slot in slots if slot.is_replaced]
-    # Scaling may have left only slots that began with the new revision, or restarts filled their history.
-    watched = watched or [slot for slot in slots if is_of_update(context, slot.task)]
+    # Added slots began with the new revision, and restarts may have filled the history of others.
+    watched = [slot for slot in slots if slot.is_replaced or is_of_update(context, slot.task)]
     done_at = max((slot.reached_at for slot in watched if slot.reached_at), default=None)
     if done_at and (wait := wait_for(_keep_running(context.monitor), done_at, context.monitor, context.now)):
         return [wait]
@@ -271,15 +269,15 @@ def monitor_waits(context: PlanContext, slots: list[SlotUpdate]) -> list[Wait]:
 def _waits_for_evidence(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
     """Returns no waits once it is known how the slot's new task has fared in its monitor time.
 
-    A task that has yet to start has shown nothing, and neither has one whose node was lost meanwhile. A slot
-    without a node has its own deadline.
+    A task that has yet to start has shown nothing, and neither has one whose node was lost or rebooted.
+    A slot without a node has its own deadline.
     """
     if slot.failed is not None or not slot.slot.current or waits_for_node(slot.task):
         return []
     if slot.reached_at is None:
         return [] if slot.slot.phase is Phase.BLOCKED else waits_of(context, slot)
     attempts = slot.slot.attempts()
-    if any(map(is_lost, attempts)):
+    if any(task.HasField("node_lost_at") or task.status.interrupted for task in attempts):
         waits = _waits_to_stay_up(context, attempts, context.monitor)
         return waits and [*waits, *waits_of(context, slot)]
     wait = (

@@ -455,7 +455,8 @@ def bad_release_leaves_a_renamed_route_served(record: Record) -> Verdicts:
     removed = [service for key, service in record.before.services.items() if record.aims.get(key) == []]
     is_renamed = record.kind == "deploy" and any(service.serving for service in removed)
     needs_port = any(aim.has_port for aims in record.aims.values() for aim in aims)
-    if not (is_renamed and record.status and is_served(record.before)):
+    exits_with_0 = any(aim.quality == "exit0" for aims in record.aims.values() for aim in aims)
+    if not (is_renamed and (record.status or exits_with_0) and is_served(record.before)):
         return
     if not record.exempts_any({Exempt.ONE_OWNER_PER_PORT: needs_port, Exempt.DISTURBED: record.is_disturbed}):
         yield is_served(record.after), "no service of the route has a good replica"

@@ -165,6 +165,18 @@ async def test_a_rollback_that_only_adds_replicas_ends_when_they_have_proved_the
     assert operator.case["state"] == "PAUSED" or operator.images() == {"ok:1": 3}
 
 
+@story(on_workers)
+async def test_a_rollback_monitors_added_replicas_beside_one_that_an_earlier_update_has_replaced(operator):
+    create, update = f"{WAITING_CREATE} --replicas 3 ok:1", f"{WAITING_UPDATE} --image ok:2 web"
+    await run_all(operator, create, update, "service scale web=1")
+    start_as(operator, Behaviour(run_seconds=1, exit_code=1))
+
+    await run_all(operator, "service rollback -d web")
+    await asyncio.sleep(30)
+
+    assert state_of(operator) == pb.UPDATE_STATE_ROLLBACK_PAUSED
+
+
 with_default_timers = partial(on_workers, world={"workers": 4, "heartbeat_seconds": 5, "election_seconds": 5})
 
 
@@ -173,16 +185,21 @@ with_default_timers = partial(on_workers, world={"workers": 4, "heartbeat_second
     {"replicas": 4, "flags": "", "crash": 3.5},
     {"replicas": 1, "flags": "", "crash": 3.5},
     {"replicas": 1, "flags": "--update-monitor 20s", "crash": 18.5},
+    {"replicas": 1, "flags": "--update-monitor 20s", "crash": 18.5, "reboots": True},
 )
 async def test_a_task_whose_node_misses_heartbeats_does_not_pass_the_monitor_time(operator):
     replicas, crash_seconds = operator.case["replicas"], operator.case["crash"]
     await run_all(operator, f"{WAITING_CREATE} --replicas {replicas} {operator.case['flags']} ok:1")
-    start_as(operator, Behaviour(start_seconds=0.5, run_seconds=crash_seconds, exit_code=1))
+    start_as(operator, behaviour := Behaviour(start_seconds=0.5, run_seconds=crash_seconds, exit_code=1))
     updating = asyncio.ensure_future(operator.run(f"{WAITING_UPDATE} --image ok:2 web"))
     await operator.world.until(lambda: "ok:2" in operator.images(), 60)
     await asyncio.sleep(crash_seconds - 0.5)
 
-    operator.world.crash(containers(operator, "ok:2")[0].node_id, power=True)
+    operator.world.crash(node_id := containers(operator, "ok:2")[0].node_id, power=True)
+    if operator.case.get("reboots"):
+        await asyncio.sleep(8)
+        operator.world.start(node_id)
+        start_as(operator, behaviour)
 
     assert (await updating).status == 1 and state_of(operator) == pb.UPDATE_STATE_PAUSED
     assert len(good_tasks(operator)) == replicas - 1

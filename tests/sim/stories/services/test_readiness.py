@@ -211,7 +211,20 @@ async def test_a_first_deployment_that_listens_only_on_loopback_fails_as_late_as
     assert result.status == 1 and "127.0.0.1:80" in result.stderr
     assert 60 <= site.world.time() - began < 75
     assert (await site.run("service wait web")).status == 1
+    assert (await site.update("loopback:1")).status == 1
     assert (await site.run(re.search("`swarmlet (.*--no-port-check.*)`", result.stderr)[1])).status == 0
+
+
+@story(site)
+async def test_a_temporary_server_on_loopback_may_take_the_whole_start_period(site):
+    line = "service create --no-resolve-image --name web -p 8000:80 --health-start-period 5m loopback:0"
+    creating = asyncio.ensure_future(site.run(line))
+    await asyncio.sleep(90)
+
+    (sockets,) = site.sockets.values()
+    sockets.ports, sockets.loopback_ports = sockets.loopback_ports, set()
+
+    assert (await creating).status == 0
 
 
 @story(
@@ -691,7 +704,7 @@ async def test_an_update_goes_on_after_a_tolerated_task_that_never_listens(site)
 
 
 async def deploy_routed(site, name, image):
-    service = {"image": image, "x-swarmlet": {"routes": ["shop.invalid:80"]}}
+    service = {"image": image, "x-swarmlet": {"routes": ["shop.invalid:80"], "no_port_check": True}}
     (file := site.directory / "compose.yaml").write_text(json.dumps({"services": {name: service}}))
     return await site.run(f"compose -f {file} -p shop up --pull never --remove-orphans --wait-timeout 45s")
 
