@@ -161,12 +161,14 @@ location() {
 
 # PART...: prints those that the host lacks. If it has all, and they do not start, it needs them all again.
 missing_parts() {
-  parts='' python=''
+  parts='' programs=''
   for part; do
     [ -d "$(location "$part")" ] || parts="$parts $part"
-    case $part in swarmlet-*) python=$(location "$part")/bin/python ;; esac
+    case $part in swarmlet-*) programs=$(location "$part")/bin ;; esac
   done
-  [ -n "$parts" ] || "$python" -c 'import swarmlet.node.daemon' 2>/dev/null || parts=$*
+  if [ -z "$parts" ]; then
+    starts "$programs/swarmlet" && "$programs/python" -c 'import swarmlet.node.daemon' 2>/dev/null || parts=$*
+  fi
   check_space $parts
   echo $parts
 }

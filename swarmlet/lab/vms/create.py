@@ -16,6 +16,7 @@ from pathlib import Path
 import click
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
+from swarmlet.install.release import downloads
 from swarmlet.lab import cluster, pidfiles
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.layout import Layout
@@ -228,6 +229,7 @@ class _Setup:
         environment["PATH"] = os.pathsep.join([str(self._shared / "bin"), *os.get_exec_path()])
         # `swarm init` makes a context and selects it, which the user's own must not notice.
         environment["SWARMLET_CONFIG"] = str(self._shared / "config")
+        environment[downloads.VARIABLE] = os.environ.get(downloads.VARIABLE, "")
         lines = []
         process = subprocess.Popen(
             [*cluster.program(), *self._layout.client_flags, *words],

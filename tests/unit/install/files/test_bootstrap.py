@@ -143,10 +143,12 @@ def test_a_part_is_missing_until_it_has_been_unpacked_whole(host):
     assert host.reports("missing", LIBRARIES, "swarmlet-1")["missing"].split() == ["swarmlet-1"]
 
 
-@pytest.mark.parametrize(("python", "missing"), [("exit 0", ""), ("exit 1", "python-1 swarmlet-1")])
-def test_a_release_is_sent_again_only_if_it_cannot_load_the_daemon(host, python, missing):
+@pytest.mark.parametrize("damaged", ["", "python", "swarmlet"])
+def test_a_release_is_sent_again_only_if_it_cannot_load_the_daemon_or_the_commands(host, damaged):
     host.upgrade("1")
-    host.program("opt/releases/1/bin/python", python)
+    for program in ("python", "swarmlet"):
+        host.program(f"opt/releases/1/bin/{program}", "false" if program == damaged else "true")
+    missing = "python-1 swarmlet-1" if damaged else ""
 
     assert host.reports("missing", "python-1", "swarmlet-1")["missing"] == missing
 
