@@ -144,6 +144,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "swarm update": "--task-history-limit 2",
     "system": "info",
     "system backup": "swarm.backup",
+    "system bundle": "--arch aarch64 bundle",
     "system check": "--state-dir /var/lib/swarmlet",
     "system df": "--verbose",
     "system events": "--since 10m --filter type=container --filter event=die",
