@@ -1,5 +1,6 @@
 """A lab of real daemons with something to look at, and a browser that is let into its dashboard."""
 
+import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -37,7 +38,9 @@ async def browser() -> AsyncIterator[Browser]:
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
-    with running_lab("--managers", "3", "--workers", "1") as commands:
+    # In memory, because the pages report a disk that other tests have made slow.
+    location = "/dev/shm" if sys.platform == "linux" else "/tmp"
+    with running_lab("--managers", "3", "--workers", "1", location=location) as commands:
         directory = tmp_path_factory.mktemp("shop")
         (directory / "shop.yml").write_text(SHOP)
         (directory / "key.txt").write_text("hunter2")

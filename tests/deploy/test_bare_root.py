@@ -24,6 +24,16 @@ print(len(modules), ssl.get_default_verify_paths().openssl_cafile)
 """
 
 
+@pytest.fixture
+def root(tmp_path):
+    """In memory, because writing a release to the disk stalls the Raft logs of other tests."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", tmp_path], check=True)
+    yield tmp_path
+    subprocess.run(["umount", tmp_path], check=True)
+
+
 @pytest.mark.parametrize(
     ("machine", "glibc"),
     [
@@ -31,26 +41,25 @@ print(len(modules), ssl.get_default_verify_paths().openssl_cafile)
         pytest.param("aarch64", "/usr/aarch64-linux-gnu/lib", marks=pytest.mark.deploy),
     ],
 )
-def test_every_module_imports(tmp_path, machine, glibc):
+def test_every_module_imports(root, machine, glibc):
     emulator = [] if machine == os.uname().machine else [shutil.which(f"qemu-{machine}-static")]
-    if os.geteuid() != 0 or not Path(glibc).is_dir() or not all(emulator):
-        pytest.skip(f"needs root, glibc in {glibc}, and qemu-user-static for another processor")
-    (tmp_path / "lib").mkdir()
-    (tmp_path / "lib64").symlink_to("lib")
+    if not Path(glibc).is_dir() or not all(emulator):
+        pytest.skip(f"needs glibc in {glibc}, and qemu-user-static for another processor")
+    (root / "lib").mkdir()
+    (root / "lib64").symlink_to("lib")
     for file in (*emulator, *(file for pattern in GLIBC for file in Path(glibc).glob(pattern))):
-        shutil.copy(file, tmp_path / "lib")
+        shutil.copy(file, root / "lib")
     for part in parts_for(machine):
-        (directory := tmp_path / part.location.relative_to("/")).mkdir(parents=True)
+        (directory := root / part.location.relative_to("/")).mkdir(parents=True)
         subprocess.run(["tar", "-xzC", directory], input=part.archive(), check=True)
     python, _, release = (part.location for part in parts_for(machine))
     # The loader finds the interpreter's libraries by /proc/self/exe.
-    enter = ["unshare", "--mount", f"--root={tmp_path}", "--mount-proc"]
-    (tmp_path / "proc").mkdir()
+    enter = ["unshare", "--mount", f"--root={root}", "--mount-proc"]
+    (root / "proc").mkdir()
     command = [*(f"/lib/{Path(path).name}" for path in emulator), release / "bin/python", "-c", IMPORT_ALL]
 
     result = subprocess.run([*enter, *command], env={"PATH": "/usr/bin"}, capture_output=True, text=True)
 
-    shutil.rmtree(tmp_path / "opt")
     assert result.returncode == 0, result.stderr
     count, authorities = result.stdout.split()
     assert int(count) > 1000 and authorities.startswith(f"{python}/")

@@ -198,7 +198,9 @@ def is_well(node: pb.Node) -> bool:
 
 
 @contextmanager
-def running_lab(*options: str, runtime: str = "process", debian: str = "") -> Iterator[Commands]:
+def running_lab(
+    *options: str, runtime: str = "process", debian: str = "", location: str = "/tmp"
+) -> Iterator[Commands]:
     """A lab in a short path (unix sockets); nothing of it is left afterwards.
 
     With `--hosts` they run the release `debian`, by default the current one. Skips where there can be none.
@@ -208,7 +210,7 @@ def running_lab(*options: str, runtime: str = "process", debian: str = "") -> It
             options = (*options, *debians.lab_options(debian))
         except SwarmletError as reason:
             pytest.skip(str(reason))
-    parent = Path(tempfile.mkdtemp(prefix="swe2e-", dir="/tmp"))
+    parent = Path(tempfile.mkdtemp(prefix="swe2e-", dir=location))
     commands = Commands(parent / "lab")
     lab_logs.running.add(commands.directory)
     try:

@@ -125,7 +125,7 @@ ONE_STEP = {
     "service hook": "create ls rm",
     "stack": "config history logs ls ps services wait",
     "swarm": "ca join join-token leave resume unlock unlock-key update",
-    "system": "backup check df events info install prune repair restore uninstall",
+    "system": "backup bundle check df events info install prune repair restore uninstall",
     "volume": "claim export import inspect ls move release restore rm",
 }
 """By group, the commands that make at most one change for each argument, or whose steps a daemon drives."""

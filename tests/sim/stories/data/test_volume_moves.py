@@ -8,6 +8,7 @@ import click
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.cli.commands.volume import transfer
 from swarmlet.client import losses
 from swarmlet.manager.volumes import mover as volume_mover
 from swarmlet.rules.data.volumes import is_moving, volume_names
@@ -142,7 +143,7 @@ def test_a_move_prompts_at_a_terminal_only_if_more_volumes_would_move_and_can_be
         warnings = losses.Warnings()
         warnings.can_ask = True
         with (
-            mock.patch.object(losses, "Warnings", lambda: warnings),
+            mock.patch.object(transfer, "Warnings", lambda: warnings),
             mock.patch.object(click, "confirm", return_value=False),
         ):
             assert "nothing was changed" in await shop.run("volume move a w1", status=1)

@@ -29,6 +29,8 @@ class Host:
         self.state.mkdir()
         (root / "settings").write_text(f'SWARMLET_OPTIONS="--state-dir {self.state}"\n')
         self.program("systemctl", "echo failed")
+        # It would flush the whole disk, and stall the Raft logs of the tests that run meanwhile.
+        self.program("sync", "true")
         self.script = bootstrap_script().decode()
         places = {
             "PATH=": f"PATH={root}:",
