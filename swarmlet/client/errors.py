@@ -18,6 +18,10 @@ class CannotConnect(CliError):
     """No daemon was reached."""
 
 
+class WaitAborted(CliError):
+    """A wait has lost its daemon or the leader for the whole timeout, so its outcome is unknown."""
+
+
 class DaemonError(CliError):
     """The daemon refused or failed a request. `code` is gRPC's; `kind` is the `SwarmletError`'s, if any."""
 

@@ -19,7 +19,7 @@ from swarmlet.cli.wait.published_ports import PortWaiter, readiness_warnings
 from swarmlet.cli.wait.urls import show_urls
 from swarmlet.client import attention
 from swarmlet.client.client import Client
-from swarmlet.client.errors import CliError, fail_with
+from swarmlet.client.errors import CliError, WaitAborted, fail_with
 from swarmlet.client.terminal import one_line
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal
@@ -164,7 +164,7 @@ class ServiceWaiter:
         """Follows the services until `is_enough`, and calls `draw` for each that has news.
 
         A service that will not converge gets its `error`, and the others are still followed. Raises
-        CliError when the daemon or the leader is lost for longer than the user's timeout.
+        WaitAborted when the daemon or the leader is lost for longer than the user's timeout.
         """
         pause = 0.0
         while not is_enough():
@@ -173,7 +173,7 @@ class ServiceWaiter:
                 pause = self._poll(draw)
             except CliError as error:
                 text = f"{error}\nThe change continues in the cluster: see `swarmlet {self._see}`"
-                raise CliError(text) from None
+                raise WaitAborted(text) from None
 
     def _receive_events(self, pause_seconds: float) -> None:
         """Waits briefly for watch events and applies them. After a long silence, checks for a leader."""

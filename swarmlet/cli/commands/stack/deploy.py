@@ -22,7 +22,7 @@ from swarmlet.cli.wait.services import PendingService, ServiceWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.client import attention
 from swarmlet.client.client import Client
-from swarmlet.client.errors import INTERRUPTED, CliError
+from swarmlet.client.errors import INTERRUPTED, CannotConnect, CliError, WaitAborted
 from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.work import CommandRecord
@@ -137,7 +137,16 @@ def carry_out(
     try:
         run.deploy()
     except (CliError, SwarmletError) as error:
-        lines = [str(error), *(line for key in run.failed_ids for line in _advice(client, key))]
+        # Each further request would wait for the whole timeout again. Only a rollback is worth that.
+        is_lost = isinstance(error, CannotConnect | WaitAborted)
+        if is_lost and not (run.undoes and run.failed_ids):
+            if run.undoes:
+                run.result.not_undone = ["No service had failed until then"]
+            raise CliError("\n".join([str(error), *run.result.not_undone])) from None
+        lines = [
+            str(error),
+            *(line for key in run.failed_ids if not is_lost for line in _advice(client, key)),
+        ]
         if not run.undoes:
             raise CliError("\n".join([*lines, *run.offer_rollback()])) from None
         click.echo("\n".join(lines), err=True)
@@ -271,7 +280,9 @@ class _Run:
                 ]
             else:
                 self._roll_back(work)
-            if result.is_undone or not (self._is_refused or self._deployment.refused):
+            if result.is_undone or not (
+                self._is_refused or self._deployment.refused or self._deployment.pending
+            ):
                 work.finish()
         except (CliError, SwarmletError) as error:
             result.not_undone.append(f"`swarmlet {self._rollback}` has failed: {error}")

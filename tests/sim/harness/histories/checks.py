@@ -278,10 +278,13 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
 
 
 def _replaces_lone_canaries(record: Record, key: str, old: Service) -> bool:
-    """Whether the act starts with the new tasks of a hold or pause, although only those can serve."""
+    """Whether the act replaces the new tasks of a hold or pause, although only those can serve."""
     good = record.good[key]
     if not (old.state == "held" or old.is_paused) or is_good(good.image):
         return False
+    if not all(record.after.allows(canary.node, old.settings) for canary in old.serving):
+        # A canary that has to leave its node is stopped first, like any other task.
+        return True
     aims = record.aims.get(key, ())
     # A broken replica looks like one that works for as long as its container runs.
     seems_to_work = any(container.image == good.image for container in old.running)
@@ -595,10 +598,9 @@ def command_ends_when_nothing_can_still_happen(record: Record) -> Verdicts:
         has_delay = any(service.settings.has("delay", "rollback_delay") for service in services)
         began_at = record.wait_began_at or record.before.time
         seconds = min(now.time - began_at, *(service.idle_seconds for service in services))
-        # With --rollback-on-failure, it waits for its daemon once more, to end its record.
-        daemon_waits = record.exempts(Exempt.LOST_DAEMON, record.host in now.lost) * (
-            1 + record.may_be_undone
-        )
+        # With --rollback-on-failure, it waits for its daemon once more only if a service has failed.
+        may_undo = record.may_be_undone and any(_has_obstacle(record, key) for key in record.aims)
+        daemon_waits = record.exempts(Exempt.LOST_DAEMON, record.host in now.lost) * (1 + may_undo)
         limit = IDLE_SECONDS + UPDATE_DELAY_SECONDS * has_delay + DAEMON_SECONDS * daemon_waits
         yield seconds <= limit, f"{seconds:.0f} s for nothing"
 

@@ -445,3 +445,61 @@ async def test_a_rollback_that_fails_too_is_not_reported_as_done(operator):
     assert (result.status, json.loads(result.stdout)["Outcome"]) == (1, "failed")
     assert result.stderr.endswith("has failed in shop_worker, and so has its rollback\n")
     await run(operator, "status", 1)
+
+
+async def without_manager(operator, line, *, after_seconds, seconds):
+    """Runs a command whose manager loses its power for a while. Returns its output and its duration."""
+    began_at = operator.world.time()
+
+    async def cut_power():
+        await asyncio.sleep(after_seconds)
+        operator.world.crash("m0")
+        await asyncio.sleep(seconds)
+        operator.world.start("m0")
+
+    outage = asyncio.ensure_future(cut_power())
+    output = await run(operator, line, 1)
+    duration = operator.world.time() - began_at
+    await outage
+    await asyncio.sleep(120)
+    return output, duration
+
+
+def with_dependent(operator, version, **changes):
+    dependent = {"image": f"ok:{version}", "depends_on": {"web": {"condition": "service_healthy"}}}
+    return release(operator, version, replicas=6, front=dependent, **changes)
+
+
+@story(on_workers, {"flag": ""}, {"flag": UNDO})
+async def test_a_command_waits_for_a_lost_daemon_only_once(operator):
+    await run(operator, release(operator, 1))
+
+    line = f"{release(operator, 2)} {operator.case['flag']}"
+    output, duration = await without_manager(operator, line, after_seconds=1, seconds=100)
+
+    assert "The change continues in the cluster" in output and duration < 50
+    assert output.endswith("was not undone\n") == bool(operator.case["flag"])
+
+
+@story(on_workers, {"flag": ""}, {"flag": UNDO}, {"flag": UNDO, "is_broken": True})
+async def test_a_deployment_that_loses_its_daemon_halfway_stays_unfinished(operator):
+    # Its failure is no cause to undo a deployment that leaves it unchanged.
+    more = {"broken": {"image": "crash:1"}} if operator.case.get("is_broken") else {}
+    await run(operator, f"{with_dependent(operator, 1, **more)} --wait-timeout 5s", len(more))
+
+    line = f"{with_dependent(operator, 2, **more)} --wait-timeout 5s {operator.case['flag']}"
+    await without_manager(operator, line, after_seconds=8, seconds=45)
+
+    assert images(operator, "shop_front") == ["ok:1"]
+    assert "has not finished" in await run(operator, "stack wait --wait-timeout 5s shop", 1)
+    assert "has not finished" in await run(operator, "status", 1)
+
+
+@story(on_workers)
+async def test_a_failure_from_before_the_loss_of_the_daemon_is_undone_when_it_returns(operator):
+    await run(operator, with_dependent(operator, 1))
+
+    line = f"{with_dependent(operator, 2, bad='worker')} {UNDO}"
+    await without_manager(operator, line, after_seconds=8, seconds=45)
+
+    assert images(operator, "shop_worker") + images(operator, "shop_web") == ["ok:1"] * 7
