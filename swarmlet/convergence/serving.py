@@ -4,6 +4,7 @@ An update notices that by comparison with the last good revision. A new service 
 """
 
 from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_running
 from swarmlet.convergence.goal import Goal
 from swarmlet.convergence.results import ConvergenceStatus, NotConverged
@@ -26,9 +27,12 @@ def check_serving(goal: Goal, status: ConvergenceStatus, timeout: WaitTimeout) -
         return
     limit_seconds = max(ELSEWHERE_SECONDS, *(start_period_seconds(slot.task) for slot in slots))
     if status.running_seconds >= (timeout.seconds if timeout.is_for_all else limit_seconds):
+        advice = f"run `swarmlet service update --no-port-check {service.spec.name}`"
+        if STACK_LABEL in service.spec.labels:
+            # The next deployment would undo the flag.
+            advice = "add `x-swarmlet: {no_port_check: true}` to the service in its file"
         raise NotConverged(
-            f"{format_failures(together(reasons))}\nIf the port is closed on purpose, run "
-            f"`swarmlet service update --no-port-check {service.spec.name}`"
+            f"{format_failures(together(reasons))}\nIf the port is closed on purpose, {advice}"
         )
     # Some programs first run a temporary server on loopback, as database images do.
     status.is_over, status.unpublished = False, reasons[0][1]

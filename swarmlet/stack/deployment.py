@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
-from swarmlet.api.taskstate import is_running
+from swarmlet.api.taskstate import is_terminal
 from swarmlet.compose.up.names import service_name
 from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.convergence.goal import Goal
@@ -80,7 +80,7 @@ class Deployment:
         self._ids = dict(plan.ids)
         self._moving = sorted({route_name(move.route) for move in plan.moves})
         self._must_serve: set[str] = set()
-        """The keys of the services that take a route over from one with a running task."""
+        """The keys of the services that take a route over from a server."""
         self._other_users = {change.key for change in plan.other_users}
         # Docker's `stack deploy` names unchanged services too. If all are, that would mislead.
         has_changes = any(change.starts_rollout for change in plan.services)
@@ -122,7 +122,8 @@ class Deployment:
                 f"Moving route {route_name(move.route)} from {move.source.spec.name} to {target}"
             )
             of_source = pb.Filter(key="service", values=[move.source.id])
-            if any(map(is_running, (await self._cluster("list_tasks", filters=[of_source])).tasks)):
+            tasks = (await self._cluster("list_tasks", filters=[of_source])).tasks
+            if move.source.known_ports.listening or not all(is_terminal(task.status.state) for task in tasks):
                 self._must_serve.add(move.target)
         # The last tasks of a service that was just removed may still use the volumes of the new one.
         await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})

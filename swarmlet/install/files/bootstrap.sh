@@ -100,6 +100,7 @@ check() {
     node=$(swarmlet -H unix:///run/swarmlet/swarmlet.sock system info --format "$format" 2>/dev/null) || node=
     report node "$node"
   fi
+  if is_installed; then report installed yes; fi
   # Silence alone is no evidence: a daemon that runs may be busy, or listen elsewhere.
   if is_installed && [ -z "$node" ] && { ! starts "$command" || has_died; }; then
     report broken yes
@@ -181,6 +182,8 @@ check_space() {
   done
   until [ -d "$directory" ]; do directory=$(dirname "$directory"); done
   free_mb=$(df -Pm "$directory" | awk 'END { print $4 }')
+  # What an interrupted copy has left is removed before the next one.
+  free_mb=$((free_mb + $(du -smc "$base"/staging.* 2>/dev/null | awk 'END { print $1 + 0 }')))
   [ "$free_mb" -ge "$needed_mb" ] || fail "$directory has $free_mb MB free, and the release needs $needed_mb MB"
 }
 

@@ -13,8 +13,8 @@ swarmlet_target_directory: >-
 # What the last step of bootstrap.sh has reported, by name.
 swarmlet_reports: "{{ dict(swarmlet_bootstrapped.stdout | regex_findall('(?m)^swarmlet:([a-z_]+)=(.*)$')) }}"
 
-# Whether the checked host has a daemon, alive or dead.
-swarmlet_is_installed: "{{ swarmlet_host.node | default('') != '' or 'broken' in swarmlet_host }}"
+# Whether the checked host has a daemon: alive, stopped or dead.
+swarmlet_is_installed: "{{ swarmlet_host.node | default('') != '' or 'installed' in swarmlet_host }}"
 
 # The folder on this machine with the archives for the target's processor.
 swarmlet_bundle: "{{ swarmlet_bundles.path }}/{{ hostvars[swarmlet_target].swarmlet_host.machine }}"

@@ -179,10 +179,12 @@ class _Run:
         self._deployment = Deployment(plan, cluster, self._progress, is_edit=not plan.is_deployment)
         self._is_refused = False
         """Whether the cluster has refused one of the changes."""
+        self._has_made_all_changes = False
 
     @property
     def failed_ids(self) -> list[str]:
-        return [key for key, pending in self._waiting.services.items() if pending.error is not None]
+        services = self._waiting.services.items()
+        return [key for key, pending in services if pending.error or pending.convergence.has_failed]
 
     def deploy(self) -> None:
         """Raises SwarmletError, and CliError for services that do not run."""
@@ -210,9 +212,11 @@ class _Run:
             self._is_refused = True
             if self.undoes:
                 # What happens to a database depends on the end of its update.
-                self._wait()
+                with suppress(WaitAborted):
+                    self._wait()
             earlier = [str(pending.error) for pending in self._waiting.services.values() if pending.error]
             raise CliError("\n".join([*earlier, *refused.values(), str(error)])) from None
+        self._has_made_all_changes = not refused
         # A command that may still roll back is not finished, and `status` says so if it dies.
         if self._work is not None and not (refused or self.undoes):
             self._work.finish()
@@ -280,9 +284,7 @@ class _Run:
                 ]
             else:
                 self._roll_back(work)
-            if result.is_undone or not (
-                self._is_refused or self._deployment.refused or self._deployment.pending
-            ):
+            if result.is_undone or self._has_made_all_changes:
                 work.finish()
         except (CliError, SwarmletError) as error:
             result.not_undone.append(f"`swarmlet {self._rollback}` has failed: {error}")

@@ -503,3 +503,30 @@ async def test_a_failure_from_before_the_loss_of_the_daemon_is_undone_when_it_re
     await without_manager(operator, line, after_seconds=8, seconds=45)
 
     assert images(operator, "shop_worker") + images(operator, "shop_web") == ["ok:1"] * 7
+
+
+@story(on_workers)
+async def test_a_deployment_is_undone_if_the_daemon_is_lost_while_a_service_rolls_back(operator):
+    await run(operator, release(operator, 1, action="rollback"))
+
+    line = f"{release(operator, 2, bad='web', action='rollback')} {UNDO}"
+    await without_manager(operator, line, after_seconds=4, seconds=45)
+
+    assert images(operator, "shop_worker") + images(operator, "shop_web") == ["ok:1"] * 3
+
+
+@story(on_workers)
+async def test_a_refused_deployment_is_undone_if_the_daemon_is_lost_afterwards(operator):
+    await run(operator, release(operator, 1, replicas=6))
+    late = {"image": "ok:1", "ports": ["8123:80"], "depends_on": {"worker": {"condition": "service_healthy"}}}
+
+    async def take_port():
+        await asyncio.sleep(0.2)
+        await run(operator, "service create -d --no-resolve-image --name rival -p 8123:80 ok:1")
+
+    line = f"{release(operator, 2, replicas=6, late=late)} {UNDO}"
+    (output, _), _ = await asyncio.gather(
+        without_manager(operator, line, after_seconds=8, seconds=45), take_port()
+    )
+
+    assert "8123" in output and images(operator, "shop_worker") == ["ok:1"]

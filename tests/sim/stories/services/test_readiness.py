@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from unittest import mock
 
 import pytest
+import yaml
 
 from swarmlet.api.taskstate import is_ready
 from tests.sim.harness.operators.member_operator import MemberEngine, operating
@@ -724,3 +725,34 @@ async def test_a_renamed_service_that_exits_with_0_gets_the_route_only_if_no_ser
 
         assert result.status == site.case["status"] == len(site.listening())
         assert not result.status or "shop_site.1: ended with exit code 0" in result.stderr
+
+
+@story(site_with_routes)
+async def test_a_server_keeps_its_route_from_a_service_that_exits_with_0_also_between_two_tasks(site):
+    await site.run("swarm update --router-constraint-add node.hostname==none")
+    for host in site.world.hosts.values():
+        host.engine.behaviour = lambda task: Behaviour(
+            run_seconds=1 if "worker" in task.spec.container_spec.image else None
+        )
+    await deploy_routed(site, "web", "web:0")
+    task = site.listening()[0].task
+    site.world.hosts[task.node_id].engine.end_task(task.id, 137)
+    await asyncio.sleep(2)
+
+    result = await deploy_routed(site, "site", "worker:0")
+
+    await asyncio.sleep(30)
+    assert (result.status, len(site.listening())) == (1, 1)
+
+
+@story(site)
+async def test_a_project_that_listens_only_on_loopback_is_told_the_key_for_its_file(site):
+    web, file = {"image": "loopback:0", "ports": ["8000:80"]}, site.directory / "compose.yaml"
+
+    async def up(**keys):
+        file.write_text(json.dumps({"services": {"web": web | keys}}))
+        return await site.run(f"compose -f {file} -p shop up --pull never")
+
+    advice = re.search("add `(.*)` to the service", (await up()).stderr)[1]
+
+    assert (await up(**yaml.safe_load(advice))).status == 0

@@ -221,6 +221,7 @@ def test_a_daemon_that_does_not_answer_is_broken_only_if_it_has_ended_by_itself(
 
     expected = ["yes", "abc", "1"] if is_broken else [None] * 3
     assert [facts.get(name) for name in ("broken", "node_id", "release")] == expected
+    assert "installed" in facts
 
 
 def test_parts_that_do_not_fit_on_the_disk_are_refused_before_any_change(host):
@@ -278,3 +279,10 @@ def test_a_package_failure_without_internet_names_that_cause_first(host, tmp_pat
 
     assert done.returncode == 1
     assert "access to the internet, or a proxy: http://debian.invalid" in done.stderr.splitlines()[0]
+
+
+def test_the_archives_of_an_interrupted_copy_count_as_free_space(host):
+    host.program("df", "echo; echo /dev/disk 1000 751 249 75% /")
+    (Path(host.reports("stage")["folder"]) / "archive").write_bytes(os.urandom(2 << 20))
+
+    assert host.reports("missing", LIBRARIES, "swarmlet-1") == {"missing": f"{LIBRARIES} swarmlet-1"}
