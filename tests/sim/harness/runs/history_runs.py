@@ -80,7 +80,7 @@ TOPICS = {
     "ports": Topic("toggle_port toggle_host_program toggle_rival redeploy", "port port", "toggle_rival"),
     "jobs": Topic("scale wait", "cron job global_job"),
     "deployments": Topic("release_other redeploy restart rollback_stack", "api api", needs_files=True),
-    "dependencies": Topic("toggle_dependency down stop start", "api dependency", needs_files=True),
+    "dependencies": Topic("toggle_dependency down", "api dependency", needs_files=True),
     "migrations": Topic(
         "release_other deactivate_node activate_node",
         "migration global_migration dependency",
@@ -145,9 +145,6 @@ def _draw(operator: HistoryOperator, rng: random.Random, seed: int) -> Iterator[
         name = weighted(rng, possible)
         # Variety finds more than repetition.
         weights[name] = weights.get(name, 0) * 0.7
-        if name == "stop":
-            # Few histories get the chance, and most other acts end it.
-            weights["start"] = 16
         if meanwhile and name in _ROLLOUTS and rng.random() < 0.45:
             other = rng.choice(meanwhile)
             if options := ACTS[other].options(operator):
@@ -157,6 +154,9 @@ def _draw(operator: HistoryOperator, rng: random.Random, seed: int) -> Iterator[
         if seed % 3 == 1 and (mode := rng.choice(MODES)):
             arguments["mode"] = mode
         yield name, arguments
+        # Few histories get the chance, and most other acts end it.
+        if name == "stop" and rng.random() < 0.7:
+            yield "start", {}
 
 
 class DrawnRun(OperatorRun):
