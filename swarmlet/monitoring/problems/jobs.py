@@ -50,7 +50,8 @@ def _failing_since(failed: pb.Task, slots: Collection[SlotTasks]) -> float:
     """Returns when the failures up to `failed` began, in the slots that its run has and in earlier runs."""
     histories = group_slots(task for slot in slots for task in slot.tasks)
     of_run = (slot for slot in histories if slot.newest.job_iteration.index >= failed.job_iteration.index)
-    return min(since_of(first_failure(slot.tasks) or failed) for slot in of_run)
+    # A job that was scaled to 0 has only removed tasks, which form no slot.
+    return min((since_of(first_failure(slot.tasks) or failed) for slot in of_run), default=since_of(failed))
 
 
 def _last_outcome(job: Row, health: Health, slots: Collection[SlotTasks]) -> tuple[pb.Task | None, float]:
