@@ -16,7 +16,7 @@ def surplus_slots(
 ) -> Generator[None, None, list[SlotTasks]]:
     """Returns the slots to remove: idle ones, then those in the fullest zones and nodes, then the highest.
 
-    While an update is paused, the slots without the good revision come before all others.
+    While an update is paused, the slots that lack the good revision or are given up come before all others.
     Replicas with an identity are removed highest slot first: their peers know them by their slot numbers.
     """
     if count <= 0:
@@ -27,7 +27,7 @@ def surplus_slots(
     faults = {}
     for slot in slots:
         is_idle = not any(_serves(context, task) for task in (*slot.current, *slot.outdated))
-        is_bad = context.is_paused and not context.is_good(slot.task)
+        is_bad = context.is_paused and not (context.is_good(slot.task) and (slot.current or slot.outdated))
         faults[slot.number] = IDLE * is_idle + BAD_REVISION * is_bad
         yield
     # After a rollback, a slot's newest task may be the outdated one, which will not stay.
