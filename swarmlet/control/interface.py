@@ -162,6 +162,7 @@ class ControlInterface:
     get_service = _read(pb.GetServiceRequest, pb.GetServiceResponse)
     create_service = _write(pb.CreateServiceRequest, pb.CreateServiceResponse)
     update_service = _write(pb.UpdateServiceRequest, pb.UpdateServiceResponse)
+    check_services = _write(pb.CheckServicesRequest, pb.CheckServicesResponse)
     remove_service = _write(pb.RemoveServiceRequest, pb.RemoveServiceResponse)
     preview_services = _read(pb.PreviewServicesRequest, pb.PreviewServicesResponse)
     preview_losses = _read(pb.PreviewLossesRequest, pb.PreviewLossesResponse)

@@ -1,6 +1,5 @@
-"""Follows a service after a change until it has converged or never will, and explains any failure.
+"""Follows a service's rollout until the leader has ended it or the caller's timeout expires.
 
-Used by the commands that wait, and by the dashboard. Callers supply the events: nothing here does I/O or
-changes the swarm. A slot's state comes from `rules.tasks.slot_tasks` and `rules.tasks.waits`, as in the
-orchestrator.
+Used by the commands that wait, and by the dashboard. Callers supply the events: nothing here judges a
+rollout. The progress that is shown comes from `rules.rollouts.replicas`.
 """

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired, is_running
-from swarmlet.convergence.goal import ROLLING, is_end_awaited, is_port_awaited, is_up_to_date
 from swarmlet.rules.nodes.global_nodes import exclusion_reason
+from swarmlet.rules.rollouts.replicas import ROLLING, is_end_awaited, is_port_awaited, is_up_to_date
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.slot_tasks import slot_of
 
@@ -77,7 +77,7 @@ def docker_progress(
             waiting = (task for task in outdated if task.node_id in unserved_node_ids and is_desired(task))
             shown_tasks += (_in_state(task, pb.TASK_STATE_PENDING) for task in waiting)
     return DockerProgress(
-        service, shown_tasks, any(is_end_awaited(service, task, lambda: nodes) for task in tasks)
+        service, shown_tasks, any(is_end_awaited(service, task, nodes.get) for task in tasks)
     )
 
 

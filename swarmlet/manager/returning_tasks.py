@@ -32,6 +32,7 @@ from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
 from swarmlet.rules.nodes.departure import describe_silence
+from swarmlet.rules.services.updates import last_good_spec
 from swarmlet.rules.tasks.slot_tasks import age_order, slot_order, successors_of
 from swarmlet.rules.tasks.stop_settings import stopped_until
 from swarmlet.store.store import Transaction
@@ -184,7 +185,7 @@ def _is_wanted(context: PlanContext, task: pb.Task, slot: list[pb.Task], started
         return True
     if context.is_held_back:
         # The stable revision stays, but not with a secret that has been rotated since.
-        stable = context.service.gate.stable.spec.container_spec
+        stable = last_good_spec(context.service).task_template.container_spec
         if task.spec.container_spec.secrets != stable.secrets:
             return False
     # An update that is under way replaces it in order, so that it serves while the new image is pulled.

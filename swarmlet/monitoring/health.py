@@ -185,9 +185,7 @@ def health_of(
     health.failing_since = _first_in_a_row(map(since_of, failures), health.reason_at)
     if health.unplaced:
         placed = (task for slot in slots for task in slot.tasks if task.node_id)
-        health.placed_since_update = any(
-            seconds(task.created_at) >= service["update"]["started"] for task in placed
-        )
+        health.placed_since_update = any(task.rollout >= service["lastUpdate"]["number"] for task in placed)
     if service["replicas"] is not None:
         health.wanted = service["replicas"]
     return health

@@ -25,6 +25,7 @@ from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.volumes import describe_mark, volume_names
 from swarmlet.rules.nodes.copies import describe_copies
 from swarmlet.rules.nodes.departure import down_cause, is_silent
+from swarmlet.rules.rollouts.records import last_update
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.services.callers import names_at
 from swarmlet.rules.services.in_use import references
@@ -138,11 +139,28 @@ def _consumer_row(consumer: pb.Consumer) -> Row:
     return {"name": consumer.name, "size": consumer.size_bytes}
 
 
+def _last_update_row(service: pb.Service, *, tasks_changed: bool) -> Row:
+    """Describes the last rollout that has replaced tasks.
+
+    `undoTo` is the revision that undoes it, if scaling or metadata has since taken the previous spec's place.
+    """
+    rollout = last_update(service)
+    has_succeeded = rollout.cause == pb.ROLLOUT_CAUSE_UPDATE and rollout.state == pb.ROLLOUT_STATE_SUCCEEDED
+    is_completed = service.update_status.state == pb.UPDATE_STATE_COMPLETED
+    is_hidden = has_succeeded and not tasks_changed and not service.update_status.state
+    return {
+        "number": rollout.number,
+        "completed": seconds(service.update_status.completed_at if is_completed else rollout.ended_at),
+        "undoTo": rollout.from_revision if is_hidden else 0,
+    }
+
+
 def service_row(service: pb.Service) -> Row:
     spec, template = service.spec, service.spec.task_template
     container, resources = template.container_spec, template.resources
     schedule = schedule_of(spec.mode)
     update, skipped = service.update_status, skipped_at(service.job_status)
+    tasks_changed = service.HasField("previous_spec") and service.previous_spec.task_template != template
     return {
         "id": service.id,
         "specVersion": spec_version(service),
@@ -157,7 +175,8 @@ def service_row(service: pb.Service) -> Row:
         "before": service.previous_spec.task_template.container_spec.image,
         "undo": service.HasField("previous_spec"),
         "undoNeeds": sorted(_references(service.previous_spec) - _references(spec)),
-        "tasksChanged": service.HasField("previous_spec") and service.previous_spec.task_template != template,
+        "tasksChanged": tasks_changed,
+        "lastUpdate": _last_update_row(service, tasks_changed=tasks_changed),
         "update": {
             "state": word_of(pb.UpdateState, update.state),
             "message": update.message,

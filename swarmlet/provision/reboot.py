@@ -18,7 +18,7 @@ from swarmlet.client.losses import losses_of_drain, refuse_data_loss
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.remote.session import SshFailed
 from swarmlet.client.requests import warn
-from swarmlet.convergence.results import ConvergenceStatus, Slot
+from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
@@ -27,6 +27,7 @@ from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good
 from swarmlet.provision.waiting import reporter
 from swarmlet.rules.commands.losses import describe_loss, loses_data
 from swarmlet.rules.commands.records import BEGUN_LABEL, REBOOT_LABEL, RESUME_SECONDS, is_begun
+from swarmlet.rules.rollouts.replicas import Slot
 
 
 def reboot_nodes(

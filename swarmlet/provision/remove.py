@@ -21,7 +21,7 @@ from swarmlet.client.options import GlobalOptions, user_errors
 from swarmlet.client.remote import session
 from swarmlet.client.remote.discovery import leads_to
 from swarmlet.client.requests import warn
-from swarmlet.convergence.results import ConvergenceStatus, Slot
+from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.provision import enroll, removal_checks
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.drain import DrainProgress
@@ -29,6 +29,7 @@ from swarmlet.provision.host import RUN_AGAIN, Host, Refused, hosts_from
 from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good
 from swarmlet.provision.waiting import connect_patiently, wait_until
 from swarmlet.rules.commands.losses import describe_loss, loses_data
+from swarmlet.rules.rollouts.replicas import Slot
 
 _COMMAND = "node rm --uninstall"
 _MOVED_LABEL = "swarmlet.moved"

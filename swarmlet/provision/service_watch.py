@@ -1,20 +1,20 @@
-"""Follows the services after a node's restart or drain, by the rules of an update (`convergence`).
+"""Follows the services after a node's restart or drain, by the state of their slots. It opens no rollout.
 
 It polls instead of watching, because the manager that answers may be the next to restart.
 """
 
-import math
 import time
 from collections.abc import Callable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_ready
+from swarmlet.api.taskstate import awaits_ports, is_ready
 from swarmlet.client.client import Client
-from swarmlet.convergence.convergence import Convergence
-from swarmlet.convergence.goal import Goal, monitor_of
-from swarmlet.convergence.results import ConvergenceStatus, Slot
-from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.convergence.goal import monitor_of
+from swarmlet.convergence.nodes import ListedNodes
+from swarmlet.convergence.results import ConvergenceStatus
+from swarmlet.convergence.stopwatch import RunningTimes
+from swarmlet.rules.rollouts.replicas import ReplicaReader, Slot
 from swarmlet.rules.tasks.slot_tasks import Phase, ended_by_itself
 from swarmlet.rules.tasks.task_errors import format_failures
 
@@ -25,7 +25,7 @@ class ServiceWatch:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._nodes: dict[str, pb.Node] = {}
-        self._followed: dict[str, Convergence] = {}
+        self._times = RunningTimes()
 
     def longest_monitor_seconds(self) -> float:
         """Returns the time by which a wait may be longer than the start of the tasks."""
@@ -49,15 +49,18 @@ class ServiceWatch:
                 yield self._evaluate(service, tasks.get(service.id, []))
 
     def _evaluate(self, service: pb.Service, tasks: list[pb.Task]) -> ConvergenceStatus:
-        if service.id not in self._followed:
-            goal = Goal(service, is_changed=False)
-            self._followed[service.id] = Convergence(goal, WaitTimeout(math.inf), lambda: self._nodes)
-        convergence = self._followed[service.id]
-        convergence.forget()
-        convergence.take(pb.WatchEvent(object=pb.StoreObject(service=service)))
+        now, nodes = time.monotonic(), ListedNodes(lambda: self._nodes)
         for task in tasks:
-            convergence.take(pb.WatchEvent(object=pb.StoreObject(task=task)))
-        return convergence.replicas(time.monotonic())
+            self._times.observe(task)
+        replicas = ReplicaReader(
+            service, None, tasks, nodes, lambda task: self._times.seconds(task, now)
+        ).read()
+        for slot in replicas.slots.values():
+            if awaits_ports(slot.task):
+                # As in an update, the monitor time begins when the task listens.
+                self._times.restart(slot.task, now)
+                slot.is_up = slot.is_settled = False
+        return ConvergenceStatus.of(replicas)
 
 
 def unstable_slots(status: ConvergenceStatus) -> dict[str, Slot]:

@@ -13,12 +13,12 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Conflict, NotFound, SwarmletError
+from swarmlet.api.errors import Conflict, FailedPrecondition, NotFound, SwarmletError, TooOld
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.compose.up.names import service_name
-from swarmlet.control.changes.revision_changes import is_same_revision
-from swarmlet.convergence.goal import Goal
+from swarmlet.convergence.goal import Goal, check_services, created_service
 from swarmlet.rules.data.writers import has_default_writer
+from swarmlet.rules.rollouts.takeover import UPGRADE_ADVICE
 from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.revision import is_held_back
@@ -28,6 +28,7 @@ from swarmlet.stack.plan import DeploymentPlan, PayloadChange, ServiceChange, ke
 from swarmlet.stack.references import refer_by_id
 from swarmlet.stack.route_moves import Handover, RouteMove
 from swarmlet.stack.state import Cluster
+from swarmlet.store.lineage import is_same_revision
 
 _ATTEMPTS: Final = 10
 """How often the update of a service is tried while it conflicts with others."""
@@ -68,15 +69,25 @@ class Deployment:
     """Applies one plan to the cluster. The caller shows `losses_of_plan` first.
 
     `is_edit`: the plan is `plan_edit`'s, so changes that others make to a service meanwhile are kept.
+    `needs_outcome`: the caller acts on how the rollouts end, so they must be known even in an upgrade.
     """
 
     def __init__(
-        self, plan: DeploymentPlan, cluster: Cluster, progress: Progress, *, is_edit: bool = False
+        self,
+        plan: DeploymentPlan,
+        cluster: Cluster,
+        progress: Progress,
+        *,
+        is_edit: bool = False,
+        needs_outcome: bool = False,
     ) -> None:
         self._plan = plan
         self._cluster = cluster
         self._progress = progress
         self._is_edit = is_edit
+        self._needs_outcome = needs_outcome
+        self._checked: dict[str, pb.Service] = {}
+        """The services that get no update, by id, as the leader has checked them."""
         self._ids = dict(plan.ids)
         self._moving = sorted({route_name(move.route) for move in plan.moves})
         self._must_serve: set[str] = set()
@@ -90,6 +101,8 @@ class Deployment:
         self.identity = pb.Deployment()
         self.has_revised = False
         """Whether it has given an existing service a new revision."""
+        self.is_unchecked = False
+        """Whether a manager is too old to check the unchanged services."""
         self.removed: list[str] = []
         """The names of the services that it has removed."""
         self.refused: dict[str, str] = {}
@@ -101,6 +114,10 @@ class Deployment:
         Raises SwarmletError if the cluster has changed since the plan and refuses; what was done stays.
         """
         plan = self._plan
+        postponed = _postponed(plan.services, plan.moves, plan.stack.completing)
+        postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
+        if postponed or plan.moves or self._needs_outcome:
+            await self._require_rollouts()
         for warning in plan.warnings:
             self._progress.warn(warning)
         for network in plan.networks:
@@ -127,16 +144,37 @@ class Deployment:
                 self._must_serve.add(move.target)
         # The last tasks of a service that was just removed may still use the volumes of the new one.
         await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})
+        await self._check_unchanged()
         for key, service in plan.untouched.items():
-            self._follow(key, Goal(service, is_changed=False))
-        postponed = _postponed(plan.services, plan.moves, plan.stack.completing)
-        postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
+            await self._follow(key, Goal(self._checked.get(service.id, service), is_changed=False))
         for change in list(self.pending.values()):
             if change.key not in postponed:
                 await self._deploy(change)
         while self.pending:
             await self._deploy_next(postponed)
         await self._finish_moves()
+
+    async def _require_rollouts(self) -> None:
+        """Raises FailedPrecondition if the deployment would stop halfway, since nothing can be awaited."""
+        try:
+            await self._cluster("check_services")
+        except TooOld:
+            raise FailedPrecondition(
+                f"nothing was changed, because this deployment has to wait for its services: {UPGRADE_ADVICE}"
+            ) from None
+
+    async def _check_unchanged(self) -> None:
+        """Has the leader check the services that get no update, with one request for many."""
+        service_ids = [service.id for service in self._plan.untouched.values()]
+        for change in self.pending.values():
+            if change.current is not None and not self._needs_update(change, change.current):
+                service_ids.append(change.current.id)
+        try:
+            self._checked = {
+                service.id: service for service in await check_services(self._cluster, service_ids)
+            }
+        except TooOld:
+            self.is_unchecked = True
 
     async def _reserve_names(self) -> None:
         """Reserves the DNS names of services not yet created, so they do not resolve to other stacks."""
@@ -272,7 +310,7 @@ class Deployment:
         warnings: Sequence[str] = ()
         if service is None:
             response = await self._create("service", spec, **self._options(change))
-            service = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
+            service = created_service(response.service_id, spec)
             warnings = response.warnings
         else:
             if change.revision:
@@ -288,16 +326,21 @@ class Deployment:
                         response = await self._update(change, spec, response.service)
                 self.has_revised |= not is_same_revision(change.requested, service.spec)
                 service, warnings = response.service, response.warnings
+            service = self._checked.get(service.id, service)
         del self.pending[change.key]
         for warning in warnings:
             self._progress.warn(warning)
         accepts_pause = not (self._plan.is_deployment or change.revision)
-        self._follow(change.key, Goal(service, is_changed=is_changed, accepts_pause=accepts_pause))
+        await self._follow(change.key, Goal(service, is_changed=is_changed, accepts_pause=accepts_pause))
 
-    def _follow(self, key: str, goal: Goal) -> None:
-        """Starts watching the service, and adds to its goal what the plan's other services need of it."""
-        must_complete, must_serve = key in self._plan.stack.completing, key in self._must_serve
-        self._progress.follow(key, replace(goal, must_complete=must_complete, must_serve=must_serve))
+    async def _follow(self, key: str, goal: Goal) -> None:
+        """Starts watching the service. The leader is told first if it takes a route over from a server."""
+        if key in self._must_serve:
+            for service in await check_services(
+                self._cluster, [goal.service.id], must_serve=True, is_final_check=True
+            ):
+                goal = replace(goal, service=service)
+        self._progress.follow(key, goal)
 
     def _needs_update(self, change: ServiceChange, service: pb.Service) -> bool:
         """Whether the service has to be sent an update.

@@ -11,12 +11,12 @@ from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
-from swarmlet.control.resources.revisions import is_of_project, last_deployed_before, number_before
+from swarmlet.control.resources.revisions import is_of_project, last_deployed_before
 from swarmlet.rules.data.writers import SINGLE_WRITER_LABEL, clear_default_writer, has_default_writer
 from swarmlet.rules.services.dependencies import dependencies_of, runs_once
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster
-from swarmlet.store.lineage import dependencies_at, lineage
+from swarmlet.store.lineage import dependencies_at, lineage, number_before
 
 _SPEC_DIGESTS_MAX = 250
 """Limits the size of the record, which every revision of a deployment stores."""

@@ -1,27 +1,27 @@
-"""What has become of a stack's past deployments, by its services' revisions and tasks. Pure."""
+"""What has become of a stack's past deployments, by its services' rollouts. Pure."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_ready
-from swarmlet.control.resources.revisions import number_before
-from swarmlet.rules.tasks.slot_tasks import has_failed
+from swarmlet.rules.rollouts.records import rollout_of_revision
+from swarmlet.rules.rollouts.takeover import is_recorded
 from swarmlet.stack.history import Histories, PastDeployment, ServiceHistory
-from swarmlet.stack.migrations import tasks_of
+from swarmlet.store.lineage import number_before
 
 _BY_STATE = {
-    pb.UPDATE_STATE_PAUSED: "failed",
-    pb.UPDATE_STATE_UPDATING: "updating",
-    pb.UPDATE_STATE_HELD: "held",
+    pb.ROLLOUT_STATE_FAILED: "failed",
+    pb.ROLLOUT_STATE_RUNNING: "updating",
+    pb.ROLLOUT_STATE_HELD: "held",
+    pb.ROLLOUT_STATE_SUPERSEDED: "unfinished",
 }
 """In the order of their precedence."""
 
 
-def outcome_of(deployment: PastDeployment, histories: Histories, tasks: Sequence[pb.Task]) -> str:
+def outcome_of(deployment: PastDeployment, histories: Histories) -> str:
     """Returns a text such as "deployed", "held" or "failed, partly rolled back"."""
     last = [(histories[name], revision) for name, revision in dict(deployment).items()]
-    states = {_state_of(history, revision, tasks) for history, revision in last}
-    words = [word for word in (*_BY_STATE.values(), "unfinished") if word in states][:1]
+    states = {_state_of(history, revision) for history, revision in last}
+    words = [word for word in (*_BY_STATE.values(), "unknown") if word in states][:1]
     undone = [revision not in history.deployments for history, revision in last]
     if any(undone):
         words = [*(word for word in words if word != "unfinished"), "rolled back"]
@@ -40,18 +40,16 @@ def new_images(deployment: PastDeployment, histories: Histories) -> Iterator[pb.
             yield revision.spec
 
 
-def _state_of(history: ServiceHistory, revision: pb.ServiceRevision, tasks: Sequence[pb.Task]) -> str:
-    """Says how the revision's update stands or has ended; empty if it has succeeded."""
-    successor = next((later for later in history.revisions if later.number > revision.number), None)
-    if successor is None and (state := _BY_STATE.get(history.service.update_status.state)):
-        return state
-    if successor is not None and successor.is_rollback and successor.author.kind == "controller":
+def _state_of(history: ServiceHistory, revision: pb.ServiceRevision) -> str:
+    """Says how the revision's rollout stands or has ended; empty if it has succeeded."""
+    if not is_recorded(history.service) and revision.number == history.revisions[-1].number:
+        return "unknown"
+    if (rollout := rollout_of_revision(history.service, revision.number)) is not None:
+        return "failed" if rollout.reason else _BY_STATE.get(rollout.state, "")
+    # Releases up to 0.12 have stored only what followed a revision.
+    successor = next(
+        (later for later in history.revisions if later.number > revision.number), pb.ServiceRevision()
+    )
+    if successor.is_rollback and successor.author.kind == "controller":
         return "failed"
-    is_unfinished = successor is not None and successor.last_good_number
-    if is_unfinished or revision.number == 1 or history.runs_once:
-        # No update has left a verdict.
-        own = tasks_of(history.service, revision.spec, tasks)
-        has_worked = any(is_ready(task) or task.status.state == pb.TASK_STATE_COMPLETE for task in own)
-        if any(map(has_failed, own)) and (is_unfinished or not has_worked):
-            return "failed"
-    return "unfinished" if is_unfinished else ""
+    return "unfinished" if successor.last_good_number else ""

@@ -12,7 +12,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.compose.export import describe_service
-from swarmlet.control.changes.revision_changes import readable_spec, scale_like
+from swarmlet.control.changes.revision_changes import readable_spec
 from swarmlet.registry.reference import with_tag
 from swarmlet.rules.data.writers import clear_default_writer
 from swarmlet.rules.services.dependencies import dependencies_of
@@ -20,7 +20,7 @@ from swarmlet.rules.services.updates import is_verified
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.state import Cluster, State
 from swarmlet.store.authors import CONTROLLER
-from swarmlet.store.lineage import lineage
+from swarmlet.store.lineage import lineage, scale_like
 from swarmlet.util.plurals import first_few
 
 type Setting = tuple[str, str]

@@ -8,13 +8,8 @@ from dataclasses import replace
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, FailedPrecondition, NotFound
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED, is_rolling_back
-from swarmlet.control.changes.revision_changes import (
-    changes_between,
-    is_same_revision,
-    readable_spec,
-    scale_spec_like,
-)
-from swarmlet.control.resources.revisions import number_before, with_present_safeguards
+from swarmlet.control.changes.revision_changes import changes_between, readable_spec
+from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.rules.data.data_directories import is_known_database
 from swarmlet.rules.data.writers import rollout_configs, second_writer_refusal, stop_first_flags
 from swarmlet.rules.services.updates import is_verified, last_good_spec
@@ -35,7 +30,7 @@ from swarmlet.stack.plan import DeploymentPlan, is_paused, published
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
 from swarmlet.stack.stored_specs import plan_specs
-from swarmlet.store.lineage import lineage
+from swarmlet.store.lineage import is_same_revision, lineage, number_before, scale_spec_like
 
 
 def rollback_target(

@@ -44,7 +44,14 @@ class ClockSteps:
         if not self._newest_first or not self._since_ns(task, task.created_at):
             return task
         moved = deepcopy(task)
-        for name in ("created_at", "updated_at", "running_since", "ready_since", "node_lost_at"):
+        for name in (
+            "created_at",
+            "updated_at",
+            "running_since",
+            "ready_since",
+            "node_lost_at",
+            "adopted_at",
+        ):
             self._move(task, moved, name)
         self._move(task, moved.status, "timestamp")
         for stamp in moved.status.restarts_in_place.crashed_at:

@@ -68,6 +68,12 @@ class History:
             self.reads.add(("service", "id", service_id))
         return [pb.ServiceRevision.FromString(data) for data in self._revisions.get(service_id, ())]
 
+    def newest_revision_of(self, service_id: str) -> pb.ServiceRevision | None:
+        """Returns a copy of the service's newest revision; None if it has none."""
+        if not self.has_revisions(service_id):
+            return None
+        return pb.ServiceRevision.FromString(self._revisions[service_id][-1])
+
     def has_revisions(self, service_id: str) -> bool:
         if self.reads is not None:
             self.reads.add(("service", "id", service_id))

@@ -7,17 +7,20 @@ from swarmlet.api import pb
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.api.updatestate import ROLLED_BACK
+from swarmlet.rules.rollouts.records import record_event
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.revision import Revision, revision_digest
 from swarmlet.rules.services.spec_changes import Change, classify
 from swarmlet.rules.tasks.service_kind import kind_of
 from swarmlet.store.following import note_replacement, note_rollback
 from swarmlet.store.lineage import dependencies_at
+from swarmlet.store.rollouts import revision_number, with_rollouts
 from swarmlet.store.tables import Tables
 
 
 def after_event(view: Tables, current: pb.Service, event: updates.Event, now: datetime) -> pb.Service:
-    """Returns the service after the event."""
+    """Returns the service after the event, with its rollouts."""
+    current = with_rollouts(view, current, now)
     is_submitted, was_verified = isinstance(event, updates.SpecSubmitted), updates.is_verified(current)
     if (
         isinstance(event, updates.SpecSubmitted)
@@ -25,10 +28,10 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
         and is_update_due(view, current)
     ):
         # The result must not depend on whether the orchestrator has already seen the last change.
-        current = updates.transition(current, updates.Started(), now)
+        current = _recorded_transition(view, current, updates.Started(), now)
     if isinstance(event, updates.SpecSubmitted):
         event = updates.SpecSubmitted(with_unused_restart_counter(view, current, event.spec))
-    service = updates.transition(current, event, now)
+    service = _recorded_transition(view, current, event, now)
     if was_verified and not updates.is_verified(service):
         service.last_good.kind = _kind_after(view, current, event, now)
     if service.spec != current.spec:
@@ -37,6 +40,17 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
         if not is_submitted:
             note_rollback(service, current.spec)
             _restore_needs(view, service)
+    return service
+
+
+def _recorded_transition(
+    view: Tables, current: pb.Service, event: updates.Event, now: datetime
+) -> pb.Service:
+    service = updates.transition(current, event, now)
+    revision = (
+        current.rollouts[-1].revision if service.spec == current.spec else revision_number(view, service)
+    )
+    record_event(current, service, event, revision, now)
     return service
 
 

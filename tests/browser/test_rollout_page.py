@@ -79,6 +79,25 @@ async def test_an_update_says_that_it_waits_for_its_budget(browser: Browser, lab
     lab.swarmlet("service", "rm", "members")
 
 
+async def test_the_overview_still_undoes_a_crashing_release_after_scaling(
+    browser: Browser, lab: Commands
+) -> None:
+    lab.create("late", "late:1", "sleep", "3600")
+    crashing = ("--image", "late:2", "--args", "sh -c 'sleep 4; exit 1'")
+    lab.swarmlet("service", "update", "--no-resolve-image", *crashing, "late")
+    lab.swarmlet("service", "scale", "--detach", "late=2")
+
+    async with visiting(browser, lab) as page:
+        await page.click("Roll back")
+        await page.sees("Roll back late to revision 1")
+        await page.click("Roll back", within="dialog")
+
+        await page.until("!document.querySelector('dialog[open]')")
+    lab.swarmlet("service", "wait", "late")
+    assert [task["Image"] for task in lab.tasks("late")] == ["late:1"] * 2
+    lab.swarmlet("service", "rm", "late")
+
+
 async def test_a_drain_stays_the_reason_of_a_move_when_the_node_is_active_again(
     browser: Browser, lab: Commands
 ) -> None:

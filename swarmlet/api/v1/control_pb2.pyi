@@ -766,6 +766,68 @@ class UpdateServiceResponse(_message.Message):
 Global___UpdateServiceResponse: _TypeAlias = UpdateServiceResponse  # noqa: Y015
 
 @_typing.final
+class CheckServicesRequest(_message.Message):
+    """Has the leader decide whether the replicas of unchanged services run. That opens a rollout where the newest
+    one no longer says so.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    MUST_SERVE_FIELD_NUMBER: _builtins.int
+    IS_FINAL_CHECK_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
+    operation_id: _builtins.str
+    must_serve: _builtins.bool
+    """As in Rollout."""
+    is_final_check: _builtins.bool
+    work_id: _builtins.str
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        operation_id: _builtins.str = ...,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        must_serve: _builtins.bool = ...,
+        is_final_check: _builtins.bool = ...,
+        work_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_final_check", b"is_final_check", "must_serve", b"must_serve", "operation_id", b"operation_id", "service_ids", b"service_ids", "work_id", b"work_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckServicesRequest: _TypeAlias = CheckServicesRequest  # noqa: Y015
+
+@_typing.final
+class CheckServicesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Service]:
+        """Those that exist."""
+
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[_objects_pb2.Service] | None = ...,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckServicesResponse: _TypeAlias = CheckServicesResponse  # noqa: Y015
+
+@_typing.final
 class RemoveServiceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -91,6 +91,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
                 _registered_method=True)
+        self.CheckServices = channel.unary_unary(
+                '/swarmlet.v1.Control/CheckServices',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CheckServicesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CheckServicesResponse.FromString,
+                _registered_method=True)
         self.RemoveService = channel.unary_unary(
                 '/swarmlet.v1.Control/RemoveService',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
@@ -487,6 +492,12 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UpdateService(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckServices(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -946,6 +957,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.UpdateService,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.SerializeToString,
+            ),
+            'CheckServices': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckServices,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CheckServicesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CheckServicesResponse.SerializeToString,
             ),
             'RemoveService': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveService,
@@ -1575,6 +1591,33 @@ class Control:
             '/swarmlet.v1.Control/UpdateService',
             swarmlet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckServices(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/CheckServices',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CheckServicesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.CheckServicesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,6 +59,7 @@ class ControlStub:
     GetService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceRequest, _control_pb2.GetServiceResponse]
     CreateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
+    CheckServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckServicesRequest, _control_pb2.CheckServicesResponse]
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     PreviewServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]
     PreviewLosses: _grpc.UnaryUnaryMultiCallable[_control_pb2.PreviewLossesRequest, _control_pb2.PreviewLossesResponse]
@@ -141,6 +142,7 @@ class ControlAsyncStub(ControlStub):
     GetService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceRequest, _control_pb2.GetServiceResponse]  # type: ignore[assignment]
     CreateService: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]  # type: ignore[assignment]
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
+    CheckServices: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckServicesRequest, _control_pb2.CheckServicesResponse]  # type: ignore[assignment]
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     PreviewServices: _aio.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]  # type: ignore[assignment]
     PreviewLosses: _aio.UnaryUnaryMultiCallable[_control_pb2.PreviewLossesRequest, _control_pb2.PreviewLossesResponse]  # type: ignore[assignment]
@@ -286,6 +288,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UpdateServiceResponse, _abc.Awaitable[_control_pb2.UpdateServiceResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CheckServices(
+        self,
+        request: _control_pb2.CheckServicesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CheckServicesResponse, _abc.Awaitable[_control_pb2.CheckServicesResponse]]: ...
 
     @_abc_1.abstractmethod
     def RemoveService(

@@ -224,6 +224,85 @@ ROLLOUT_STAGE_CANARY: RolloutStage.ValueType  # 2
 """Only the canaries do."""
 Global___RolloutStage: _TypeAlias = RolloutStage  # noqa: Y015
 
+class _RolloutState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RolloutStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ROLLOUT_STATE_UNSPECIFIED: _RolloutState.ValueType  # 0
+    ROLLOUT_STATE_RUNNING: _RolloutState.ValueType  # 1
+    ROLLOUT_STATE_HELD: _RolloutState.ValueType  # 2
+    """Its canaries run, and the other tasks wait for a promotion."""
+    ROLLOUT_STATE_PAUSED: _RolloutState.ValueType  # 3
+    """Its update has failed, and waits for a user. Resuming opens another rollout."""
+    ROLLOUT_STATE_SUCCEEDED: _RolloutState.ValueType  # 4
+    ROLLOUT_STATE_FAILED: _RolloutState.ValueType  # 5
+    ROLLOUT_STATE_SUPERSEDED: _RolloutState.ValueType  # 6
+
+class RolloutState(_RolloutState, metaclass=_RolloutStateEnumTypeWrapper): ...
+
+ROLLOUT_STATE_UNSPECIFIED: RolloutState.ValueType  # 0
+ROLLOUT_STATE_RUNNING: RolloutState.ValueType  # 1
+ROLLOUT_STATE_HELD: RolloutState.ValueType  # 2
+"""Its canaries run, and the other tasks wait for a promotion."""
+ROLLOUT_STATE_PAUSED: RolloutState.ValueType  # 3
+"""Its update has failed, and waits for a user. Resuming opens another rollout."""
+ROLLOUT_STATE_SUCCEEDED: RolloutState.ValueType  # 4
+ROLLOUT_STATE_FAILED: RolloutState.ValueType  # 5
+ROLLOUT_STATE_SUPERSEDED: RolloutState.ValueType  # 6
+Global___RolloutState: _TypeAlias = RolloutState  # noqa: Y015
+
+class _RolloutCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RolloutCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ROLLOUT_CAUSE_UNSPECIFIED: _RolloutCause.ValueType  # 0
+    ROLLOUT_CAUSE_CREATE: _RolloutCause.ValueType  # 1
+    ROLLOUT_CAUSE_UPDATE: _RolloutCause.ValueType  # 2
+    """A new revision, or another attempt at one."""
+    ROLLOUT_CAUSE_ROLLBACK: _RolloutCause.ValueType  # 3
+    ROLLOUT_CAUSE_AUTOMATIC_ROLLBACK: _RolloutCause.ValueType  # 4
+    ROLLOUT_CAUSE_SCALE: _RolloutCause.ValueType  # 5
+    """It asks for no revision: it scales the service, or leaves its update paused."""
+    ROLLOUT_CAUSE_CHECK: _RolloutCause.ValueType  # 6
+    """Nothing has changed, but the replicas were not as the rollout before had left them."""
+
+class RolloutCause(_RolloutCause, metaclass=_RolloutCauseEnumTypeWrapper): ...
+
+ROLLOUT_CAUSE_UNSPECIFIED: RolloutCause.ValueType  # 0
+ROLLOUT_CAUSE_CREATE: RolloutCause.ValueType  # 1
+ROLLOUT_CAUSE_UPDATE: RolloutCause.ValueType  # 2
+"""A new revision, or another attempt at one."""
+ROLLOUT_CAUSE_ROLLBACK: RolloutCause.ValueType  # 3
+ROLLOUT_CAUSE_AUTOMATIC_ROLLBACK: RolloutCause.ValueType  # 4
+ROLLOUT_CAUSE_SCALE: RolloutCause.ValueType  # 5
+"""It asks for no revision: it scales the service, or leaves its update paused."""
+ROLLOUT_CAUSE_CHECK: RolloutCause.ValueType  # 6
+"""Nothing has changed, but the replicas were not as the rollout before had left them."""
+Global___RolloutCause: _TypeAlias = RolloutCause  # noqa: Y015
+
+class _Verdict:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _VerdictEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Verdict.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    VERDICT_NONE: _Verdict.ValueType  # 0
+    VERDICT_HEALTHY: _Verdict.ValueType  # 1
+    """It has completed, or its node has reported it ready after the monitor time."""
+    VERDICT_FAILED: _Verdict.ValueType  # 2
+
+class Verdict(_Verdict, metaclass=_VerdictEnumTypeWrapper): ...
+
+VERDICT_NONE: Verdict.ValueType  # 0
+VERDICT_HEALTHY: Verdict.ValueType  # 1
+"""It has completed, or its node has reported it ready after the monitor time."""
+VERDICT_FAILED: Verdict.ValueType  # 2
+Global___Verdict: _TypeAlias = Verdict  # noqa: Y015
+
 class _TaskState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -2558,8 +2637,11 @@ class LastGoodRevision(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     VERIFIED_PLACEMENT_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
     kind: Global___ServiceKind.ValueType
     """Decided when a newer revision arrives, since its update removes the tasks that show it."""
+    spec_version: _builtins.int
+    """The service's last spec version with this revision. Releases up to 0.12 stored none."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec:
         """Absent: the service's current spec is the good one. Includes later scaling, metadata and placement."""
@@ -2574,10 +2656,11 @@ class LastGoodRevision(_message.Message):
         spec: _specs_pb2.ServiceSpec | None = ...,
         verified_placement: _specs_pb2.Placement | None = ...,
         kind: Global___ServiceKind.ValueType = ...,
+        spec_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "verified_placement", b"verified_placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "spec", b"spec", "verified_placement", b"verified_placement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "spec", b"spec", "spec_version", b"spec_version", "verified_placement", b"verified_placement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2637,8 +2720,8 @@ class RolloutGate(_message.Message):
 
     @_builtins.property
     def stable(self) -> Global___Task:
-        """Until the release: the model for tasks that do not get the new revision, and the digest of its
-        revision if that is known. Absent in a service's first deployment.
+        """Until the release: the last good revision, from which leaders of 0.12 make the tasks that do not get the
+        new one, and its digest if that is known. Absent in a service's first deployment.
         """
 
     @_builtins.property
@@ -3049,6 +3132,8 @@ class Service(_message.Message):
     SKIPS_PROBE_FIELD_NUMBER: _builtins.int
     LOST_DEPLOYMENT_AT_FIELD_NUMBER: _builtins.int
     HAS_LEFT_INGRESS_FIELD_NUMBER: _builtins.int
+    ROLLOUTS_FIELD_NUMBER: _builtins.int
+    ROLLOUT_MARK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     fatal_probe_digest: _builtins.bytes
     """The revision of which a task has ended just after its probe. Its further tasks get none."""
@@ -3144,6 +3229,12 @@ class Service(_message.Message):
         service of the stack keeps it.
         """
 
+    @_builtins.property
+    def rollouts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Rollout]:
+        """The newest few, and the last of each revision in the history; the oldest first."""
+
+    @_builtins.property
+    def rollout_mark(self) -> Global___RolloutMark: ...
     def __init__(
         self,
         *,
@@ -3179,14 +3270,134 @@ class Service(_message.Message):
         skips_probe: _builtins.bool = ...,
         lost_deployment_at: _timestamp_pb2.Timestamp | None = ...,
         has_left_ingress: _builtins.bool = ...,
+        rollouts: _abc.Iterable[Global___Rollout] | None = ...,
+        rollout_mark: Global___RolloutMark | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "rollout_mark", b"rollout_mark", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "callers", b"callers", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "fatal_probe_digest", b"fatal_probe_digest", "follow_status", b"follow_status", "gate", b"gate", "has_left_ingress", b"has_left_ingress", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "later_services", b"later_services", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "skips_probe", b"skips_probe", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "callers", b"callers", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "fatal_probe_digest", b"fatal_probe_digest", "follow_status", b"follow_status", "gate", b"gate", "has_left_ingress", b"has_left_ingress", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "later_services", b"later_services", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "rollout_mark", b"rollout_mark", "rollouts", b"rollouts", "service_status", b"service_status", "skips_probe", b"skips_probe", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class Rollout(_message.Message):
+    """A change of a service, and what the leader has decided about it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    FIRST_REVISION_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    FROM_REVISION_FIELD_NUMBER: _builtins.int
+    FIRST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    STARTED_AT_FIELD_NUMBER: _builtins.int
+    ENDED_AT_FIELD_NUMBER: _builtins.int
+    HAS_UPDATED_FIELD_NUMBER: _builtins.int
+    ADOPTS_TASKS_FIELD_NUMBER: _builtins.int
+    IS_CONTINUED_FIELD_NUMBER: _builtins.int
+    MUST_SERVE_FIELD_NUMBER: _builtins.int
+    UNPLACED_FIELD_NUMBER: _builtins.int
+    TOLERATED_FIELD_NUMBER: _builtins.int
+    OUTDATED_FIELD_NUMBER: _builtins.int
+    IS_FINAL_CHECK_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """From 1, per service."""
+    cause: Global___RolloutCause.ValueType
+    state: Global___RolloutState.ValueType
+    reason: _builtins.str
+    """Why it is paused or has failed. While it runs, or once it is superseded: the first error of its replicas."""
+    wait: _builtins.str
+    """What it waits for although its replicas have settled. An update's waits are in UpdateStatus."""
+    first_revision: _builtins.int
+    """It covers the revisions from `first_revision` to `revision`, because metadata may join it."""
+    revision: _builtins.int
+    from_revision: _builtins.int
+    """The last good revision before these; 0 for a service's first."""
+    first_spec_version: _builtins.int
+    """The spec version of its first tasks, or of those of the rollout that it resumes."""
+    has_updated: _builtins.bool
+    """A rolling update or a rollback has begun in it."""
+    adopts_tasks: _builtins.bool
+    """It takes over the live tasks from `first_spec_version` on."""
+    is_continued: _builtins.bool
+    """Of a superseded rollout: the next one has the same release, and decides in its place."""
+    must_serve: _builtins.bool
+    """The service takes a route over from a server, so an exit with 0 is a failure."""
+    unplaced: _builtins.str
+    """Of a success, each with names and reasons: the replicas that lack a node through no fault of it, those
+    that fail within the failure ratio, and the paused nodes that keep an earlier revision.
+    """
+    tolerated: _builtins.str
+    outdated: _builtins.str
+    is_final_check: _builtins.bool
+    """Of a check: it is the last step of the command that has deployed the revision."""
+    @_builtins.property
+    def started_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def ended_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        cause: Global___RolloutCause.ValueType = ...,
+        state: Global___RolloutState.ValueType = ...,
+        reason: _builtins.str = ...,
+        wait: _builtins.str = ...,
+        first_revision: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        from_revision: _builtins.int = ...,
+        first_spec_version: _builtins.int = ...,
+        started_at: _timestamp_pb2.Timestamp | None = ...,
+        ended_at: _timestamp_pb2.Timestamp | None = ...,
+        has_updated: _builtins.bool = ...,
+        adopts_tasks: _builtins.bool = ...,
+        is_continued: _builtins.bool = ...,
+        must_serve: _builtins.bool = ...,
+        unplaced: _builtins.str = ...,
+        tolerated: _builtins.str = ...,
+        outdated: _builtins.str = ...,
+        is_final_check: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ended_at", b"ended_at", "started_at", b"started_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopts_tasks", b"adopts_tasks", "cause", b"cause", "ended_at", b"ended_at", "first_revision", b"first_revision", "first_spec_version", b"first_spec_version", "from_revision", b"from_revision", "has_updated", b"has_updated", "is_continued", b"is_continued", "is_final_check", b"is_final_check", "must_serve", b"must_serve", "number", b"number", "outdated", b"outdated", "reason", b"reason", "revision", b"revision", "started_at", b"started_at", "state", b"state", "tolerated", b"tolerated", "unplaced", b"unplaced", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Rollout: _TypeAlias = Rollout  # noqa: Y015
+
+@_typing.final
+class RolloutMark(_message.Message):
+    """The service as its rollouts have last recorded it. It differs if a leader of 0.12 has changed it since."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    UPDATE_STATE_FIELD_NUMBER: _builtins.int
+    UPDATE_STARTED_NS_FIELD_NUMBER: _builtins.int
+    spec_version: _builtins.int
+    update_state: Global___UpdateState.ValueType
+    update_started_ns: _builtins.int
+    def __init__(
+        self,
+        *,
+        spec_version: _builtins.int = ...,
+        update_state: Global___UpdateState.ValueType = ...,
+        update_started_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec_version", b"spec_version", "update_started_ns", b"update_started_ns", "update_state", b"update_state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RolloutMark: _TypeAlias = RolloutMark  # noqa: Y015
 
 @_typing.final
 class Dependencies(_message.Message):
@@ -3989,6 +4200,9 @@ class Task(_message.Message):
     RESTART_PERMIT_FIELD_NUMBER: _builtins.int
     IS_SCHEDULED_FIELD_NUMBER: _builtins.int
     EXCEEDED_TIMEOUT_NS_FIELD_NUMBER: _builtins.int
+    ROLLOUT_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    ADOPTED_AT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -4050,6 +4264,10 @@ class Task(_message.Message):
     """Its job had a schedule when it was created."""
     exceeded_timeout_ns: _builtins.int
     """With `evicted`: the schedule's timeout, if that is the reason."""
+    rollout: _builtins.int
+    """The number of the rollout in which it was created, or which has adopted it; 0 if it is older than all."""
+    verdict: Global___Verdict.ValueType
+    """Written while that rollout replaces tasks."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -4114,6 +4332,8 @@ class Task(_message.Message):
     def restart_permit(self) -> Global___RestartPermit:
         """Set only in what its node is sent. Without it, the task is never restarted in place."""
 
+    @_builtins.property
+    def adopted_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -4165,10 +4385,13 @@ class Task(_message.Message):
         restart_permit: Global___RestartPermit | None = ...,
         is_scheduled: _builtins.bool = ...,
         exceeded_timeout_ns: _builtins.int = ...,
+        rollout: _builtins.int = ...,
+        verdict: Global___Verdict.ValueType = ...,
+        adopted_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "adopted_at", b"adopted_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "exceeded_timeout_ns", b"exceeded_timeout_ns", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "is_scheduled", b"is_scheduled", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "adopted_at", b"adopted_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "exceeded_timeout_ns", b"exceeded_timeout_ns", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "is_scheduled", b"is_scheduled", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "replaces", b"replaces", "restart_permit", b"restart_permit", "restarts", b"restarts", "rollback_image", b"rollback_image", "rollout", b"rollout", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "verdict", b"verdict", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

@@ -21,6 +21,7 @@ from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.tasks.slot_tasks import reached_running_at
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
+from swarmlet.store.updates import is_update_due
 
 MARGIN = timedelta(seconds=30)
 """Between the backup's deadline and the service's start: restic has to end first."""
@@ -40,7 +41,8 @@ def awaits_update(view: Tables, service_id: str, waiting_since: datetime, now: d
     """
     service = view.services.get(service_id) or pb.Service()
     spec, status = service.spec, service.update_status
-    if status.state == pb.UPDATE_STATE_UPDATING:
+    is_due = is_update_due(view, service)
+    if is_due or status.state == pb.UPDATE_STATE_UPDATING:
         config = spec.update_config
     elif status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
         config = spec.rollback_config
@@ -55,7 +57,7 @@ def awaits_update(view: Tables, service_id: str, waiting_since: datetime, now: d
         wait += monitor
         until = waiting_since + wait
     else:
-        until = min(waiting_since, status.started_at.ToDatetime(UTC)) + wait
+        until = min(waiting_since, now if is_due else status.started_at.ToDatetime(UTC)) + wait
     # A time further ahead is from a leader whose clock was wrong.
     return spec.backup.stop and now < until <= now + wait
 

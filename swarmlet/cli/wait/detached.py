@@ -3,7 +3,6 @@
 import math
 import time
 from collections.abc import Mapping, Sequence
-from copy import deepcopy
 from typing import Any, NamedTuple
 
 from swarmlet.api import pb
@@ -15,11 +14,11 @@ from swarmlet.cli.wait.result import CommandResult
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import stack_filter
-from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.control.resources.revisions import is_of_project
 from swarmlet.convergence.goal import Goal
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.commands.records import describe_work, is_alive, stack_subject, unfinished
+from swarmlet.rules.rollouts.records import newest_rollout
 from swarmlet.store.authors import CONTROLLER
 
 _POLL_SECONDS = 0.25
@@ -79,7 +78,7 @@ def _wait(
     try:
         wait_for_goals(
             client,
-            [_goal_of(client, history.service) for history in histories],
+            [Goal(history.service, is_detached=True) for history in histories],
             timeout=flags["wait_timeout"],
             quiet=flags["quiet"],
             result=result,
@@ -137,7 +136,7 @@ def _is_amended(service: pb.Service) -> bool:
         # An automatic rollback leaves none, and `--rollback-on-failure` clears its status.
         return False
     has_lost_status = not is_job(service.spec.mode) and service.update_status.state not in ROLLED_BACK
-    return has_lost_status or is_same_revision(service.previous_spec, service.spec)
+    return has_lost_status or newest_rollout(service).cause == pb.ROLLOUT_CAUSE_SCALE
 
 
 def _is_after_start(revision: pb.ServiceRevision, work: pb.Work) -> bool:
@@ -147,19 +146,3 @@ def _is_after_start(revision: pb.ServiceRevision, work: pb.Work) -> bool:
 def _undone_error(work: pb.Work) -> str:
     stack = work.spec.name.removeprefix(stack_subject(""))
     return f'{describe_work(work)} has failed, and changes were undone: see "swarmlet stack history {stack}"'
-
-
-def _goal_of(client: Client, service: pb.Service) -> Goal:
-    """Returns the goal of the command that has changed the service last."""
-    status, must_complete = service.update_status, service.dependencies.must_complete
-    if not (status.failure and status.state in ROLLED_BACK):
-        has_rolled = status.HasField("completed_at") or status.state == pb.UPDATE_STATE_HELD
-        return Goal(service, must_complete=must_complete, has_rolled=has_rolled)
-    # The command has asked for the version before the automatic rollback. Only its tasks still name it.
-    tasks = client.find(pb.Task, pb.Filter(key="service", values=[service.id]))
-    began_ns, version = status.started_at.ToNanoseconds(), service.spec_version.index
-    versions = [task.spec_version.index for task in tasks if task.created_at.ToNanoseconds() >= began_ns]
-    requested = deepcopy(service)
-    requested.spec_version.index = min([version - 1, *versions])
-    requested.ClearField("update_status")
-    return Goal(requested, must_complete=must_complete)

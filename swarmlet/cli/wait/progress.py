@@ -13,8 +13,9 @@ from swarmlet.cli.wait.services import PendingService, ServiceWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.client.client import Client
 from swarmlet.convergence.goal import Goal
-from swarmlet.convergence.results import ConvergenceStatus, Slot
+from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.rollouts.replicas import Slot
 from swarmlet.rules.services.budget import describe_wait
 from swarmlet.rules.tasks.slot_tasks import Key
 from swarmlet.util.plurals import counted
@@ -73,7 +74,7 @@ def wait_for_goals(
         for goal in goals:
             waiting.add(goal)
         try:
-            waiting.until(lambda: all(awaited.is_over for awaited in waiting.services.values()), draw)
+            waiting.until_all_are_over(draw)
         finally:
             display.close()
             result.record(client, waiting)

@@ -15,8 +15,8 @@ lazy from swarmlet.api import pb
 lazy from swarmlet.cli.output.format_template import to_json
 lazy from swarmlet.cli.wait.services import PendingService, ServiceWaiter
 lazy from swarmlet.client.client import Client
-lazy from swarmlet.control.resources.revisions import number_before
 lazy from swarmlet.rules.services.updates import has_succeeded
+lazy from swarmlet.store.lineage import number_before
 
 type _Client = Client
 """For a field, which would otherwise import the client with its class."""
@@ -90,16 +90,16 @@ def reporting(flags: Mapping[str, Any]) -> Iterator[CommandResult]:
 
 def _outcome_of(awaited: PendingService) -> tuple[str, str]:
     """Returns a service's outcome and its reason."""
-    state = awaited.convergence.update_state
+    rollout, rollback = awaited.convergence.rollout, awaited.convergence.rollback
     if awaited.error is not None:
-        is_back = awaited.convergence.has_failed and state == pb.UPDATE_STATE_ROLLBACK_COMPLETED
-        is_paused = state in (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
-        return "rolled_back" if is_back else "paused" if is_paused else "failed", str(awaited.error)
+        if (rollback or rollout).state == pb.ROLLOUT_STATE_PAUSED:
+            return "paused", str(awaited.error)
+        return "rolled_back" if awaited.convergence.is_rolled_back else "failed", str(awaited.error)
     if not awaited.is_over or awaited.outlook is None:
         return "pending", ""
     if gate := awaited.outlook.gate:
-        return "held" if state == pb.UPDATE_STATE_HELD else "paused", gate
-    return "converged", awaited.outlook.unplaced or awaited.outlook.tolerated
+        return "held" if rollout.state == pb.ROLLOUT_STATE_HELD else "paused", gate
+    return "converged", "\n".join(filter(None, (rollout.unplaced, rollout.tolerated, rollout.outdated)))
 
 
 def _success_line(result: CommandResult) -> str:

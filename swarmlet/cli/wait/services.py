@@ -3,16 +3,19 @@
 One Watch stream brings the events of all services; `convergence` says what they mean.
 """
 
+import math
 import queue
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import partial
 
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError, TooOld
 from swarmlet.api.jobs import schedule_of
 from swarmlet.cli.wait.killed_tasks import KilledTasks
 from swarmlet.cli.wait.published_ports import PortWaiter, readiness_warnings
@@ -20,11 +23,13 @@ from swarmlet.cli.wait.urls import show_urls
 from swarmlet.client import attention
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, WaitAborted, fail_with
+from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.terminal import one_line
 from swarmlet.convergence.convergence import Convergence
-from swarmlet.convergence.goal import Goal
+from swarmlet.convergence.goal import Goal, check_services
 from swarmlet.convergence.results import (
     REQUEUE_SECONDS,
+    CannotAwait,
     ConvergenceStatus,
     GaveUp,
     NotConverged,
@@ -101,10 +106,10 @@ class PendingService:
     publication: PortWaiter | None = None
     """None until the tasks have converged."""
     is_over: bool = False
-    """Whether it has failed, or is converged at present. A task that crashes later reopens the wait."""
-    was_ever_over: bool = False
+    """Whether it has failed or converged, or is held at its canaries."""
     is_followed: bool = True
-    """False once it has failed, or was changed again after it had converged."""
+    """False once it is over, unless it is held: canaries may still fail."""
+    ended_at: float = math.inf
 
     @property
     def name(self) -> str:
@@ -168,12 +173,35 @@ class ServiceWaiter:
         """
         pause = 0.0
         while not is_enough():
-            try:
+            with _aborting(self._see):
                 self._receive_events(pause)
                 pause = self._poll(draw)
-            except CliError as error:
-                text = f"{error}\nThe change continues in the cluster: see `swarmlet {self._see}`"
-                raise WaitAborted(text) from None
+
+    def until_all_are_over(self, draw: Callable[[PendingService], None]) -> None:
+        """Like `until`. A service may break while a later one changes, so the leader then checks it again."""
+
+        def are_all_over() -> bool:
+            return all(awaited.is_over for awaited in self.services.values())
+
+        self.until(are_all_over, draw)
+        self._recheck()
+        self.until(are_all_over, draw)
+
+    def _recheck(self) -> None:
+        """Has the leader check the services that succeeded before the last one, and awaits any relapse."""
+        last_ended_at = max((awaited.ended_at for awaited in self.services.values()), default=0)
+        earlier_ids = [
+            service_id
+            for service_id, awaited in self.services.items()
+            if awaited.has_succeeded and awaited.ended_at < last_ended_at and not _has_exceptions(awaited)
+        ]
+        with _aborting(self._see):
+            services = checked_services(self._client, earlier_ids, is_final_check=True)
+        for service in services:
+            convergence = self.services[service.id].convergence
+            is_own = service.spec_version == convergence.goal.service.spec_version
+            if is_own and service.rollouts[-1].number != convergence.rollout.number:
+                self.add(replace(convergence.goal, service=service))
 
     def _receive_events(self, pause_seconds: float) -> None:
         """Waits briefly for watch events and applies them. After a long silence, checks for a leader."""
@@ -204,14 +232,6 @@ class ServiceWaiter:
         awaited = self.services.get(concerned)
         if awaited is None or not awaited.is_followed:
             return
-        if awaited.has_succeeded and awaited.outlook is not None and event.object.HasField("service"):
-            before = awaited.outlook.service
-            # Held canaries may still fail, and their automatic rollback changes the service too.
-            is_changed = event.object.service.spec_version != before.spec_version
-            is_changed &= before.update_status.state != pb.UPDATE_STATE_HELD
-            if is_changed or event.kind == pb.CHANGE_KIND_DELETE:
-                awaited.is_followed = False
-                return
         if event.object.HasField("task"):
             self._killed.observe(event.object.task)
         try:
@@ -223,21 +243,22 @@ class ServiceWaiter:
         """Evaluates the followed services; returns the seconds until a result may change without an event."""
         now = time.monotonic()
         pause = REQUEUE_SECONDS
-        is_any_starting = not all(awaited.was_ever_over for awaited in self.services.values())
         for awaited in self.services.values():
             if not awaited.is_followed:
                 continue
             was_over = awaited.is_over
-            if was_over or (awaited.was_ever_over and is_any_starting):
-                # A relapse gets a full timeout. It may last as long as a service that it needs is starting.
-                awaited.convergence.restart_timeout(now)
             try:
                 pause = min(pause, self._evaluate(awaited, now))
+            except CannotAwait as error:
+                raise CliError(str(error)) from None
             except NotConverged as error:
                 awaited.error = error
             if awaited.error is not None:
-                awaited.is_over, awaited.is_followed = True, False
-            awaited.was_ever_over |= awaited.is_over
+                awaited.is_over = True
+            if awaited.is_over and (
+                awaited.error or awaited.convergence.rollout.state != pb.ROLLOUT_STATE_HELD
+            ):
+                awaited.is_followed, awaited.ended_at = False, now
             if not (was_over and awaited.has_succeeded):
                 draw(awaited)
         self._is_slow = time.monotonic() - now > SLOW_POLL_SECONDS
@@ -258,7 +279,7 @@ class ServiceWaiter:
             )
         awaited.is_over = status.is_over
         if not status.is_over or status.gate:
-            return status.requeue_after_seconds
+            return REQUEUE_SECONDS
         if awaited.publication is None:
             awaited.publication = PortWaiter(
                 self._client, status.service, status.running_seconds, awaits_start=self._awaits_start
@@ -320,6 +341,31 @@ class ServiceWaiter:
             node_list = self._client.find(pb.Node)
             self._nodes, self._nodes_at = {node.id: node for node in node_list}, now
         return self._nodes
+
+
+def checked_services(client: Client, service_ids: Sequence[str], **flags: bool) -> list[pb.Service]:
+    """Returns the services, each with a rollout that says whether its replicas run now. Raises CliError."""
+    try:
+        return result_of(check_services(cluster_of(client), service_ids, **flags))
+    except TooOld:
+        raise CliError(str(CannotAwait())) from None
+    except SwarmletError as error:
+        raise CliError(str(error)) from None
+
+
+@contextmanager
+def _aborting(see: str) -> Iterator[None]:
+    """Turns a CliError into WaitAborted. `see` is the command that shows the progress."""
+    try:
+        yield
+    except CliError as error:
+        raise WaitAborted(f"{error}\nThe change continues in the cluster: see `swarmlet {see}`") from None
+
+
+def _has_exceptions(awaited: PendingService) -> bool:
+    """Whether the rollout has succeeded without some replicas, which a new check would wait for."""
+    rollout = awaited.convergence.rollout
+    return bool(rollout.unplaced or rollout.tolerated)
 
 
 def _last_log_lines(client: Client, task: pb.Task) -> list[str]:

@@ -7,14 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_empty_job
 from swarmlet.control.changes.difference import Difference, differences
-from swarmlet.rules.data.writers import (
-    clear_default_writer,
-    has_default_writer,
-    mark_writer_like,
-    set_default_writer,
-)
+from swarmlet.store.lineage import scale_spec_like
 
 _DIGEST_LENGTH: Final = len("@sha256:") + 12
 _ITEM: Final = re.compile(r"(Env|Secrets|Configs|Labels|Mounts|Networks|Ports|Routes)\[(.*?)\]")
@@ -65,39 +59,6 @@ def readable_spec(revision: pb.ServiceRevision) -> pb.ServiceSpec:
     for attachment in (*spec.task_template.networks, *spec.networks):
         attachment.target = revision.network_names.get(attachment.target, attachment.target)
     return spec
-
-
-def is_same_revision(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
-    """Whether the specs differ at most in their number of replicas and in registry credentials."""
-    if one == other:
-        return True
-    scaled = deepcopy(one)
-    scale_spec_like(scaled, other)
-    scaled.task_template.container_spec.pull_auth = other.task_template.container_spec.pull_auth
-    return scaled == other
-
-
-def scale_spec_like(spec: pb.ServiceSpec, other: pb.ServiceSpec) -> None:
-    """Copies the replica count of `other` into `spec`, with the single-writer default for that count."""
-    scale_like(spec.mode, other.mode)
-    mark_writer_like(spec, other)
-    if has_default_writer(spec) != has_default_writer(other):
-        clear_default_writer(spec)
-        set_default_writer(spec)
-
-
-def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:
-    """Copies the number of replicas, or a job's completions, from `other` into `mode`.
-
-    These are the fields that `service scale` sets. A service's kind of mode never changes.
-    """
-    if mode.HasField("replicated") and other.replicated.HasField("replicas"):
-        mode.replicated.replicas = other.replicated.replicas
-        mode.replicated.stopped_replicas = other.replicated.stopped_replicas
-    elif mode.HasField("replicated_job") and other.replicated_job.HasField("total_completions"):
-        if is_empty_job(mode.replicated_job):
-            mode.replicated_job.max_concurrent = other.replicated_job.max_concurrent
-        mode.replicated_job.total_completions = other.replicated_job.total_completions
 
 
 def _summarize_change(change: Difference) -> str:

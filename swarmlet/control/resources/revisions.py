@@ -12,16 +12,16 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
-from swarmlet.control.changes.revision_changes import is_same_revision, scale_spec_like
 from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.placement.overlap import must_start_first
 from swarmlet.registry.reference import have_same_registry
 from swarmlet.rules.data.backup_coverage import lacks_restore_volume, saves_nothing
 from swarmlet.rules.data.writers import keep_stop_first, mark_writer_like
-from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.rollouts.records import newest_rollout
 from swarmlet.rules.services.spec_changes import update_config_of
 from swarmlet.rules.services.updates import is_verified, stored_templates
 from swarmlet.store.history import REVISIONS_SHOWN
+from swarmlet.store.lineage import is_same_revision, number_before, scale_spec_like
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
@@ -79,7 +79,7 @@ def new_revisions(
             last.created_at if last.deployment.id else last_deployed_before(last)
         )
         revision.last_deployment_id = last.deployment.id or last.last_deployment_id
-    if old is not None and _is_skipped_by_rollbacks(view, old):
+    if old is not None and _is_skipped_by_rollbacks(old):
         revision.last_good_number = number_before(earlier[-1])
     if isinstance(request, pb.CreateServiceRequest | pb.UpdateServiceRequest) and request.deployment.id:
         revision.deployment.CopyFrom(request.deployment)
@@ -146,14 +146,6 @@ def note_lost_deployments(tx: Transaction, removed: pb.Service) -> None:
         with tx.edit(others[0]) as heir:
             heir.lost_deployment_at.FromNanoseconds(newest_ns)
             tx.bytes_max += heir.ByteSize()
-
-
-def number_before(revision: pb.ServiceRevision) -> int:
-    """Returns the number of the revision that a rollback of this one restores; 0 for the first.
-
-    Revisions whose update never completed are skipped.
-    """
-    return revision.last_good_number or revision.number - 1
 
 
 def check_deployment(deployment: pb.Deployment) -> None:
@@ -238,18 +230,14 @@ def rejoin_networks(view: Tables, spec: pb.ServiceSpec, names: Mapping[str, str]
     return ", ".join(gone)
 
 
-def _is_skipped_by_rollbacks(view: Tables, service: pb.Service) -> bool:
+def _is_skipped_by_rollbacks(service: pb.Service) -> bool:
     """Whether the service's revision is not good yet, and its update is unfinished or its tasks have failed.
 
-    A release for a stopped service replaces no task, and so fails without an update.
+    A release for a stopped service replaces no task, and so may fail without an update.
     """
-    if is_verified(service):
-        return False
-    if service.update_status.state in UNFINISHED:
-        return True
-    failures = (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
-    tasks = (task for task in view.tasks.find("service", service.id) if task.status.state in failures)
-    return any(map(Revision(service, view.nodes.get).is_same_release, tasks))
+    revision = newest_rollout(service).revision
+    has_failed = any(rollout.reason for rollout in service.rollouts if rollout.revision == revision)
+    return not is_verified(service) and (has_failed or service.update_status.state in UNFINISHED)
 
 
 def _is_one_off(view: Tables, service: pb.Service, revisions: list[pb.ServiceRevision]) -> bool:

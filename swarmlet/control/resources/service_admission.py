@@ -16,7 +16,6 @@ from swarmlet.api.jobs import begin_run, is_empty_job, schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import is_rolling_back
-from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.control.resources.revisions import (
     check_deployment,
     network_names,
@@ -37,6 +36,7 @@ from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.control.validation.unrunnable import check_runnable
 from swarmlet.rules.data.writers import mark_writer_like, rollback_refusal, second_writer_refusal
+from swarmlet.rules.rollouts.records import record_creation
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.dependencies import dependencies_of
@@ -44,6 +44,7 @@ from swarmlet.rules.services.in_use import is_removed, stored_references
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.rules.services.spec_changes import Change, classify
+from swarmlet.store.lineage import is_same_revision
 from swarmlet.store.tables import Tables
 from swarmlet.store.updates import after_event
 from swarmlet.util.plurals import plural
@@ -159,6 +160,7 @@ def _created(
     inherit_import_guard(view.cluster() or pb.Cluster(), service.spec)
     if is_job(service.spec.mode):
         service.job_status.CopyFrom(_first_status(service.spec, now))
+    record_creation(service, now)
     return service
 
 

@@ -32,6 +32,7 @@ from swarmlet.rules.nodes.constraints import constraint_warnings, preference_war
 from swarmlet.rules.services.engine_options import engine_warnings, volume_warnings
 from swarmlet.store.following import add_follow_status
 from swarmlet.store.former_addresses import remember_virtual_ips
+from swarmlet.store.rollouts import checked
 from swarmlet.store.stack_names import remember_names
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -103,7 +104,10 @@ class Services(ControlBase):
             # What the leader itself changes in a service does not conflict with users' updates.
             if not view.services.is_spec_of(current, request.version):
                 raise Conflict("update out of sequence")
-            if (changed := admit(view, current, request, self.checks, self.now())) != current:
+            changed = admit(view, current, request, self.checks, self.now())
+            if changed.rollouts == current.rollouts and not request.rebalance:
+                changed = checked(view, changed, self.now())
+            if changed != current:
                 store_changed(transaction, changed)
 
         lost = [] if request.losses_shown else await self._loss_warnings(update, is_rollback=is_rollback)
@@ -134,6 +138,25 @@ class Services(ControlBase):
                 f'"swarmlet service rollback --to N {name}" goes to another revision'
             )
         return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
+
+    async def check_services(self, request: pb.CheckServicesRequest) -> pb.CheckServicesResponse:
+        """Returns the services, each with a rollout that says whether its replicas run now."""
+
+        def check(transaction: Transaction) -> None:
+            view = transaction.view
+            for current in filter(None, map(view.services.get, request.service_ids)):
+                changed = checked(
+                    view, current, self.now(), must_serve=request.must_serve, is_final=request.is_final_check
+                )
+                if changed != current:
+                    # The services were accepted one by one, whatever their size is together.
+                    transaction.bytes_max = min(transaction.bytes_max + changed.ByteSize(), _CHANGE_BYTES_MAX)
+                    transaction.update(changed)
+
+        response = pb.CheckServicesResponse(index=await self._commit(request.operation_id, check))
+        services = filter(None, map(self.store.view.services.get, request.service_ids))
+        await self._add_all(response.services, list(services))
+        return response
 
     def _warnings(self, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
         """Returns warnings about settings that are accepted, but will not do what the user expects."""

@@ -149,6 +149,9 @@ function settings(value, path = []) {
 }
 
 export async function rollBack(service) {
+  const problem = problemOf(service.id);
+  // After scaling, the previous spec has the failing release too.
+  if (service.lastUpdate.undoTo && problem?.facts?.undo) return undoRelease(service);
   const found = await ask(`/api/inspect/service/${service.id}`).catch((error) => tell(error.message, true));
   if (!found) return;
   // A rollback keeps the backup settings.
@@ -156,12 +159,18 @@ export async function rollBack(service) {
   const only = (lines, others, sign) => [...lines].filter((line) => !others.has(line)).map((line) => [sign, line]);
   const nameOf = ([, line]) => line.split(": ", 1)[0];
   const difference = [...only(now, before, "-"), ...only(before, now, "+")].sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
-  const problem = problemOf(service.id);
   const doubt = problem && !problem.facts?.undo ? " That update does not seem to be the cause of its problem." : "";
   simple("rollback", "service", service, `Roll back ${service.name}`, `It gets back the settings from before its last update.${doubt}`, {
     verb: "Roll back",
     difference,
   });
+}
+
+async function undoRelease(service) {
+  const history = await ask(`/api/history/${service.id}`).catch((error) => tell(error.message, true));
+  if (!history) return;
+  const number = service.lastUpdate.undoTo;
+  rollBackTo(service, history.revisions?.find((revision) => revision.number === number) ?? { number, undo: [] });
 }
 
 export const rollBackTo = (service, { number, undo }) =>

@@ -7,6 +7,7 @@ from swarmlet.api import pb
 from swarmlet.https.router.proxies import proxy_arguments, read_timeout_argument
 from swarmlet.https.router.traffic import traffic_arguments
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.rules.rollouts.records import record_creation
 from swarmlet.rules.routes import router
 from swarmlet.rules.services import updates
 from swarmlet.store.routes import changes_routes, router_service
@@ -61,7 +62,9 @@ def _reconcile(tx: Transaction, now: datetime) -> None:
     current, desired = router_service(tx.view), _desired_spec(tx.view)
     if current is None:
         if desired is not None:
-            tx.create(pb.Service(id=tx.new_id(), spec=desired, spec_version=pb.Version(index=1)))
+            service = pb.Service(id=tx.new_id(), spec=desired, spec_version=pb.Version(index=1))
+            record_creation(service, now)
+            tx.create(service)
     elif desired is None:
         tx.delete(pb.Service, current.id)
     elif desired != current.spec:

@@ -53,7 +53,7 @@ def canary_actions(context: PlanContext, slots: list[SlotUpdate]) -> list[Action
 def _rotate_secrets(context: PlanContext, held_back: list[SlotUpdate]) -> list[Action]:
     """Rolls new secret data out to the slots that are no canaries, like an update of its own."""
     service = context.service
-    if context.has_old_secret(service.gate.stable):
+    if context.uses_old_secret(updates.last_good_spec(service).task_template):
         return [send(context, updates.SecretsRotated(service.gate.rotated_secrets))]
     slots = [
         classify_slot(
@@ -108,7 +108,7 @@ def _candidates(context: PlanContext, outdated: list[SlotUpdate]) -> list[SlotUp
         constraints = context.service.spec.task_template.placement.constraints
         nodes = ((slot, context.view.nodes.get(slot.task.node_id)) for slot in outdated)
         outdated = [slot for slot, node in nodes if node is not None and node_matches(constraints, node)]
-    stable = context.service.gate.stable.spec.container_spec
+    stable = updates.last_good_spec(context.service).task_template.container_spec
     return sorted(
         outdated, key=lambda slot: (slot.task.spec.container_spec == stable, slot.progress is Progress.IDLE)
     )

@@ -23,8 +23,9 @@ from swarmlet.manager.orchestrator.dependencies import (
     is_overdue,
     missing_services,
 )
-from swarmlet.manager.orchestrator.last_good import fallback_model
+from swarmlet.manager.orchestrator.last_good import fallback_revision
 from swarmlet.manager.orchestrator.tasks import (
+    EarlierRevision,
     NodeFit,
     awaits_turn,
     is_drained,
@@ -33,13 +34,14 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.placement.overlap import Act, why_no_overlap
+from swarmlet.rules.rollouts.records import newest_rollout
 from swarmlet.rules.services.revision import Revision, is_held_back
 from swarmlet.rules.services.spec_changes import update_config_of
 from swarmlet.rules.services.updates import last_good_spec
 from swarmlet.rules.tasks.placement_rules import PlacementRules
 from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.service_kind import has_stayed_up, is_early_exit
-from swarmlet.rules.tasks.slot_tasks import Predicate, SlotTasks, age_order, is_done, slot_of
+from swarmlet.rules.tasks.slot_tasks import Age, Predicate, SlotTasks, age_order, is_done, slot_of
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 
@@ -67,6 +69,7 @@ class PlanContext:
         self.view = view
         self.clock = ClockSteps(view)
         self.service = self.clock.service(service)
+        self.rollout = newest_rollout(service)
         self.now = now
         self._has_reported = has_reported
         self._nodes: dict[str, pb.Node | None] = {}
@@ -95,6 +98,14 @@ class PlanContext:
         if node_id not in self._nodes:
             self._nodes[node_id] = self.view.nodes.get(node_id)
         return self._nodes[node_id]
+
+    def owns(self, task: pb.Task) -> bool:
+        """Whether the task names the service's newest rollout."""
+        return task.rollout == self.rollout.number
+
+    def has_left_behind(self, task: pb.Task) -> bool:
+        """Whether the task has ended in an earlier rollout, so that it shows nothing about this one."""
+        return is_terminal(task.status.state) and not self.owns(task)
 
     def node_fit(self, task: pb.Task) -> NodeFit:
         """Returns whether the task can stay on its node, has to leave the node, or has lost it.
@@ -142,8 +153,11 @@ class PlanContext:
 
     def has_old_secret(self, task: pb.Task) -> bool:
         """Whether the task uses a secret that is being replaced behind canaries: see `canaries`."""
+        return self.uses_old_secret(task.spec)
+
+    def uses_old_secret(self, template: pb.TaskSpec) -> bool:
         rotated = self.service.gate.rotated_secrets
-        return any(secret.secret_id in rotated for secret in task.spec.container_spec.secrets)
+        return any(secret.secret_id in rotated for secret in template.container_spec.secrets)
 
     def spares(self, task: pb.Task) -> bool:
         """Whether an outdated task that does not serve keeps its revision until its turn comes.
@@ -182,12 +196,12 @@ class PlanContext:
         return monitor_ns_of(self.update_config) == UPDATE_MONITOR_NS and not is_rolling_back(self.service)
 
     @cached_property
-    def fallback(self) -> pb.Task | None:
-        """The template task, of an earlier revision, for replicas added while an update is held or paused.
+    def fallback(self) -> EarlierRevision | None:
+        """The last good revision, if replicas that are added get it because an update is held or paused.
 
         None means that added replicas get the current revision.
         """
-        return fallback_model(self.view, self.service)
+        return fallback_revision(self.view, self.service)
 
     @cached_property
     def _good_tasks(self) -> list[pb.Task]:
@@ -237,9 +251,7 @@ def sort_slot(
     return slot
 
 
-def _rank(
-    context: PlanContext, task: pb.Task
-) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, int, str]]:
+def _rank(context: PlanContext, task: pb.Task) -> tuple[bool, bool, bool, bool, Age]:
     """Returns a sort key by which the task that is most worth keeping in its slot is highest."""
     is_running = has_served(task)
     return (

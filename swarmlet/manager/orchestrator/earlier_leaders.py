@@ -1,17 +1,37 @@
-"""Derives the record of a replacement that 0.11 or an earlier release has begun, since those stored none.
+"""Stores the records that earlier releases lack: rollouts up to 0.12, and replacements up to 0.11.
 
-A state directory or a backup of such a release may have a slot with two tasks, so every plan of one checks
-here first.
+A state directory or a backup of such a release may be opened at any time, so every plan checks here first.
 """
 
 from collections.abc import Sequence
+from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.manager.orchestrator.actions import Act
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.reconcile import patch
+from swarmlet.manager.reconcile import Edit, edit, patch
+from swarmlet.rules.rollouts import takeover
 from swarmlet.rules.tasks.slot_tasks import slot_order
+from swarmlet.store.rollouts import with_rollouts
+from swarmlet.store.transaction import Transaction
+
+
+def missing_rollouts(context: PlanContext, tasks: Sequence[pb.Task]) -> list[Edit]:
+    """Returns the edits that store the service's derived rollouts, or else which one each task belongs to."""
+    # The context's copy has other times after a clock step.
+    service = context.view.services.get(context.service.id) or context.service
+    if not takeover.is_recorded(service):
+        return [_derive_rollouts(service.id, context.now)]
+    numbers = ((task, takeover.derived_rollout_number(service, task)) for task in tasks if not task.rollout)
+    return [patch(task, rollout=number) for task, number in numbers if number]
+
+
+@edit
+def _derive_rollouts(tx: Transaction, service_id: str, now: datetime) -> None:
+    service = tx.get(pb.Service, service_id)
+    if service is not None and not takeover.is_recorded(service):
+        tx.update(with_rollouts(tx.view, service, now))
 
 
 def missing_record(context: PlanContext, desired: Sequence[pb.Task]) -> Act | None:

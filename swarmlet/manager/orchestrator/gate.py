@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.api.updatestate import UNFINISHED
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.tasks import task_model, time_of, unchanged_service
+from swarmlet.manager.orchestrator.tasks import task_of_spec, time_of, unchanged_service
 from swarmlet.manager.reconcile import edit
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.revision import Revision, has_gates, is_held_back, is_unseen, revision_digest
@@ -98,14 +98,14 @@ def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> p
 
 
 def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
-    """Returns a model task of the last good revision; None if no revision has passed the gate yet."""
+    """Returns the last good revision in the form of a task; None if no revision has passed the gate yet."""
     spec = updates.last_good_spec(service)
     if service.HasField("previous_spec") and not service.HasField("last_good"):
         spec = service.previous_spec
     has_passed = service.HasField("previous_spec") and (service.gate.digest or not spec.pre_start.steps)
     if not (has_passed or any(map(is_desired_up, view.tasks.find("service", service.id)))):
         return None
-    stable = task_model(view, spec, max(service.spec_version.index - 1, 1))
+    stable = task_of_spec(view, spec, service.last_good.spec_version or 1)
     # For `has_stale_gateway`.
     for network in filter(None, (view.networks.get(config.target) for config in stable.spec.networks)):
         stable.networks_attachments.add().network.spec.internal_only = network.spec.internal_only

@@ -1,7 +1,5 @@
 """Checks whether a service's last good revision can still run: for a rollback, or during a paused update."""
 
-from copy import deepcopy
-
 from swarmlet.api import pb
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.control.resources.revisions import (
@@ -10,29 +8,26 @@ from swarmlet.control.resources.revisions import (
     revisions_of,
     with_present_safeguards,
 )
-from swarmlet.manager.orchestrator.tasks import task_model
+from swarmlet.manager.orchestrator.tasks import EarlierRevision
 from swarmlet.rules.data.writers import rollback_refusal
 from swarmlet.rules.services.privileges import spec_refusal
 from swarmlet.rules.services.revision import is_held_back
 from swarmlet.rules.services.updates import is_verified, last_good_spec
-from swarmlet.rules.tasks.placement_rules import PlacementRules
 from swarmlet.store.tables import REFERENCES, Tables
 
 
-def fallback_model(view: Tables, service: pb.Service) -> pb.Task | None:
-    """Returns a template task of an earlier revision for added replicas; None if they get the current one.
+def fallback_revision(view: Tables, service: pb.Service) -> EarlierRevision | None:
+    """Returns the last good revision if added replicas get it; None if they get the current one.
 
-    While a rollout is at its `pre_start` steps or canaries, that is the revision from before the rollout.
-    While an update or a rollback is paused, it is the last good revision, if that can still run.
+    They get it while a rollout is at its `pre_start` steps or canaries. They also do while an update or a
+    rollback is paused, if that revision can still run.
     """
-    if is_held_back(service):
-        stable = deepcopy(service.gate.stable)
-        PlacementRules(service, view.nodes.get).apply(stable)
-        return stable
-    if service.update_status.state not in PAUSED or is_verified(service):
-        return None
-    spec, obstacle = prepare_earlier_spec(view, service, last_good_spec(service))
-    return None if obstacle else task_model(view, spec, spec_version=1)
+    spec, obstacle = last_good_spec(service), ""
+    if not is_held_back(service):
+        if service.update_status.state not in PAUSED or is_verified(service):
+            return None
+        spec, obstacle = prepare_earlier_spec(view, service, spec)
+    return None if obstacle else EarlierRevision(spec, service.last_good.spec_version)
 
 
 def prepare_earlier_spec(

@@ -13,9 +13,9 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.gate import after_pre_start
-from swarmlet.manager.orchestrator.slot_updates import NO_NODE_MAX
 from swarmlet.manager.orchestrator.tasks import has_elapsed, stop, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import fail_update
+from swarmlet.manager.orchestrator.verdicts import NO_NODE_MAX
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.nodes.rejections import cause_of

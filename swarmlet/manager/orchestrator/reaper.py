@@ -20,7 +20,6 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import (
-    ended_at,
     has_completed,
     has_run,
     is_desired_up,
@@ -28,11 +27,12 @@ from swarmlet.api.taskstate import (
     needs_no_service,
 )
 from swarmlet.api.updatestate import PAUSED, UPDATING
-from swarmlet.manager.orchestrator.tasks import is_down, shut_down, time_of, was_assigned
+from swarmlet.manager.orchestrator.tasks import is_down, shut_down, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit, patch
 from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.nodes.global_nodes import has_matching_node
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
+from swarmlet.rules.rollouts.records import newest_rollout
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.slot_tasks import (
     SlotTasks,
@@ -236,11 +236,13 @@ def _replaced_by_update(view: Tables, service: pb.Service, tasks: list[pb.Task])
 
     Only these show that the update has changed the slot, and when its delay began: see `classify_slot`.
     """
-    status = service.update_status
-    if status.state not in (*UPDATING, *PAUSED):
+    if service.update_status.state not in (*UPDATING, *PAUSED):
         return []
-    slot, began = SlotTasks(tasks, Revision(service, view.nodes.get).is_outdated), time_of(status.started_at)
-    attempts = [task for task in slot.recent if ended_by_itself(task) and ended_at(task) >= began]
+    slot, number = (
+        SlotTasks(tasks, Revision(service, view.nodes.get).is_outdated),
+        newest_rollout(service).number,
+    )
+    attempts = [task for task in slot.recent if ended_by_itself(task) and task.rollout == number]
     replaced = slot.tasks[: len(slot.tasks) - len(slot.recent)][-1:]
     return [task.id for task in (*replaced, *attempts[:1]) if replaced]
 

@@ -6,7 +6,6 @@ takes the replacement to its end.
 """
 
 from collections.abc import Sequence
-from copy import deepcopy
 from datetime import datetime
 
 from swarmlet.api import pb
@@ -15,9 +14,10 @@ from swarmlet.api.taskstate import has_served, is_desired_up, is_occupying, is_r
 from swarmlet.manager.orchestrator import budget
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.last_good import fallback_model
+from swarmlet.manager.orchestrator.last_good import fallback_revision
 from swarmlet.manager.orchestrator.stand_ins import leftovers
 from swarmlet.manager.orchestrator.tasks import (
+    EarlierRevision,
     NodeFit,
     new_task,
     shut_down,
@@ -152,7 +152,7 @@ def replace(
         has_to_wait=start_after is not None or any(map(is_occupying, _slot_in(tx, task))),
         start_after=start_after,
         restarts=restarts,
-        like=_model_for(context, task, cause),
+        revision=_revision_for(context, task, cause),
         run=task.job_iteration.index if task.HasField("job_iteration") else None,
         now=context.now,
     )
@@ -178,14 +178,14 @@ def _record(context: PlanContext, task: pb.Task, cause: Cause, old: pb.Task) -> 
     return record
 
 
-def _model_for(context: PlanContext, task: pb.Task, cause: Cause) -> pb.Task | None:
-    """Returns a task whose revision the successor of `task` gets; None for the service's current revision.
+def _revision_for(context: PlanContext, task: pb.Task, cause: Cause) -> EarlierRevision | None:
+    """Returns the revision that the successor of `task` gets; None for the service's current revision.
 
     Only an update spreads a revision that is not trusted yet: one that is held back, paused or paced.
     """
     service = context.service
     if cause == pb.REPLACEMENT_CAUSE_SECRET:
-        return numbered_model(service.gate.stable, service, context.view.tasks.find("slot", slot_key(task)))
+        return context.fallback
     if cause == pb.REPLACEMENT_CAUSE_UPDATE:
         return None
     keeps_revision = cause in (pb.REPLACEMENT_CAUSE_BACKUP, pb.REPLACEMENT_CAUSE_REQUEUE)
@@ -193,11 +193,19 @@ def _model_for(context: PlanContext, task: pb.Task, cause: Cause) -> pb.Task | N
         is_good = context.is_paused and context.is_good(task) and not is_verified(service)
         if is_good and not context.is_held_back and context.fallback is not None:
             # Unlike the task, the fallback has the placement rules that were changed during the update.
-            return numbered_model(context.fallback, service, [task])
+            return context.fallback
         # The other outdated tasks of a paused rollback have the revision that had to be rolled back.
         keeps_revision |= is_good or service.update_status.state == pb.UPDATE_STATE_PAUSED
         keeps_revision |= context.is_held_back or context.spares(task)
-    return task if keeps_revision else None
+    return _own_revision(context, task) if keeps_revision else None
+
+
+def _own_revision(context: PlanContext, task: pb.Task) -> EarlierRevision:
+    """Returns the revision that the task runs, from the copy in the task: the history may have dropped it."""
+    spec = pb.ServiceSpec(task_template=task.spec, endpoint_spec=task.endpoint.spec)
+    if (placement := context.placement.of(task)) != task.spec.placement:
+        spec.task_template.placement.CopyFrom(placement)
+    return EarlierRevision(spec, task.spec_version.index)
 
 
 def _slot_in(tx: Transaction, task: pb.Task) -> list[pb.Task]:
@@ -247,9 +255,8 @@ def fill(
         return
     if run is not None and run not in runs_of(service.job_status):
         return
-    model = context.fallback if service == context.service else fallback_model(tx.view, service)
-    like = None if model is None else numbered_model(model, service, tasks)
-    data = context.data if like is None else data_of(like)
+    revision = context.fallback if service == context.service else fallback_revision(tx.view, service)
+    data = context.data if revision is None else data_of(pb.Task(spec=revision.spec.task_template))
     has_to_wait = any(map(is_occupying, tasks)) or bool(leftovers(context.view, data))
     task = new_task(
         tx,
@@ -257,20 +264,8 @@ def fill(
         slot=number,
         node_id=node_id,
         has_to_wait=has_to_wait,
-        like=like,
+        revision=revision,
         run=run,
         now=context.now,
     )
     tx.create(task)
-
-
-def numbered_model(model: pb.Task, service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
-    """Returns a copy of the template task `model` with the highest spec version among it and `earlier`.
-
-    A task made from the copy thus sorts after the slot's `earlier` tasks: see `age_order`. The version is
-    capped below the service's current one.
-    """
-    numbered = deepcopy(model)
-    newest = max(task.spec_version.index for task in (model, *earlier))
-    numbered.spec_version.index = min(newest, service.spec_version.index - 1)
-    return numbered

@@ -1,7 +1,7 @@
 """Rolling updates: which slots get the new revision, in what order, and when failures stop the update. Pure.
 
 Nothing is kept between two plans, so a new leader continues where the old one stopped: `slot_updates` reads
-the progress from the tasks, and each result is an event of the state machine, `rules.services.updates`.
+the progress from the tasks and their `verdicts`, and each result is an event of `rules.services.updates`.
 
 Unlike in SwarmKit (manager/orchestrator/update), the first batch acts as a canary: no other slot is updated
 until it has stayed up for a moment. Slots in which nothing serves are replaced before those that serve, so
@@ -13,7 +13,7 @@ from datetime import timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.taskcause import has_cause
-from swarmlet.api.taskstate import ended_at, has_closed_port, is_ready, is_running, is_unhealthy
+from swarmlet.api.taskstate import has_closed_port, is_ready, is_running, is_unhealthy
 from swarmlet.api.updatestate import tolerates
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
@@ -22,13 +22,11 @@ from swarmlet.manager.orchestrator.slot import TAKEOVER_WAIT, is_changing
 from swarmlet.manager.orchestrator.slot_updates import (
     SlotUpdate,
     classify_slot,
-    ended_before_update,
-    is_of_update,
-    no_node_until,
 )
 from swarmlet.manager.orchestrator.tasks import was_assigned
 from swarmlet.manager.orchestrator.update_events import fail_update, send
 from swarmlet.manager.orchestrator.update_waits import waits_of
+from swarmlet.manager.orchestrator.verdicts import keep_running, no_node_until, waits_to_stay_up
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.readiness import is_overdue
 from swarmlet.rules.services.spec_changes import Change, classify
@@ -40,7 +38,6 @@ from swarmlet.rules.tasks.slot_tasks import (
     age_order,
     ended_by_itself,
     is_done,
-    reached_running_at,
     waits_for_node,
 )
 from swarmlet.rules.tasks.task_errors import name_with_node
@@ -224,33 +221,17 @@ def _waits_to_pass(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
         return [Wait()]
     if slot.failed is not None or not slot.slot.current:
         return []
-    attempts = (task for task in slot.slot.attempts() if not ended_before_update(context, task))
-    waits = _waits_to_stay_up(context, attempts, min(context.monitor, FIRST_BATCH_WAIT_MAX))
+    attempts = (task for task in slot.slot.attempts() if not context.has_left_behind(task))
+    waits = waits_to_stay_up(context, attempts, min(context.monitor, FIRST_BATCH_WAIT_MAX))
     return waits and [*waits, *waits_of(context, slot)]
 
 
 def _waits_to_run_well(context: PlanContext, slots: Iterable[SlotTasks]) -> list[Wait]:
     """Returns no waits once a task of the current revision has stayed up for the monitor time, or is done."""
     tasks = (slot.task for slot in slots if slot.phase in (Phase.RUNNING, Phase.DONE))
-    return _waits_to_stay_up(
+    return waits_to_stay_up(
         context, (task for task in tasks if not context.revision.is_outdated(task)), context.monitor
     )
-
-
-def _waits_to_stay_up(context: PlanContext, tasks: Iterable[pb.Task], duration: timedelta) -> list[Wait]:
-    """Returns no waits once one of the tasks was ready for the duration, or has completed."""
-    waits = [Wait()]
-    for task in tasks:
-        since = reached_running_at(task)
-        if context.is_done(task) or (since and ended_by_itself(task) and ended_at(task) - since > duration):
-            return []
-        if since and is_ready(task) and context.is_viable(task):
-            wait = wait_for(_keep_running(duration), since, duration, context.now)
-            wait = wait or context.wait_for_report(task, since + duration)
-            if wait is None:
-                return []
-            waits.append(wait)
-    return waits
 
 
 def monitor_waits(context: PlanContext, slots: list[SlotUpdate]) -> list[Wait]:
@@ -258,9 +239,10 @@ def monitor_waits(context: PlanContext, slots: list[SlotUpdate]) -> list[Wait]:
     if again := [slot for slot in slots if slot.is_tried_again]:
         return [wait for slot in again for wait in waits_of(context, slot)]
     # Added slots began with the new revision, and restarts may have filled the history of others.
-    watched = [slot for slot in slots if slot.is_replaced or is_of_update(context, slot.task)]
-    done_at = max((slot.reached_at for slot in watched if slot.reached_at), default=None)
-    if done_at and (wait := wait_for(_keep_running(context.monitor), done_at, context.monitor, context.now)):
+    watched = [slot for slot in slots if slot.is_replaced or context.owns(slot.task)]
+    unproven = (slot for slot in watched if slot.task.verdict != pb.VERDICT_HEALTHY)
+    done_at = max((slot.reached_at for slot in unproven if slot.reached_at), default=None)
+    if done_at and (wait := wait_for(keep_running(context.monitor), done_at, context.monitor, context.now)):
         return [wait]
     unready = [wait for slot in filter(_awaits_readiness, watched) for wait in waits_of(context, slot)]
     return unready or [wait for slot in watched for wait in _waits_for_evidence(context, slot)]
@@ -278,19 +260,11 @@ def _waits_for_evidence(context: PlanContext, slot: SlotUpdate) -> list[Wait]:
         return [] if slot.slot.phase is Phase.BLOCKED else waits_of(context, slot)
     attempts = slot.slot.attempts()
     if any(task.HasField("node_lost_at") or task.status.interrupted for task in attempts):
-        waits = _waits_to_stay_up(context, attempts, context.monitor)
+        waits = waits_to_stay_up(context, attempts, context.monitor)
         return waits and [*waits, *waits_of(context, slot)]
-    wait = (
-        context.wait_for_report(slot.task, slot.reached_at + context.monitor)
-        if is_running(slot.task)
-        else None
-    )
+    is_unproven = is_running(slot.task) and not slot.task.verdict
+    wait = context.wait_for_report(slot.task, slot.reached_at + context.monitor) if is_unproven else None
     return [] if wait is None else [wait]
-
-
-def _keep_running(duration: timedelta) -> str:
-    duration_ns = duration // timedelta(microseconds=1) * 1000
-    return f"The new tasks must keep running for {format_duration(duration_ns)}."
 
 
 def failure_of(context: PlanContext, slots: list[SlotUpdate]) -> Act | None:

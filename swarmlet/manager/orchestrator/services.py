@@ -8,7 +8,7 @@ of jobs.
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import count, islice
+from itertools import chain, count, islice
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_ready, is_terminal
@@ -17,17 +17,20 @@ from swarmlet.manager.orchestrator.actions import Act, Action, Wait, carry_out
 from swarmlet.manager.orchestrator.canaries import canary_actions
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported
+from swarmlet.manager.orchestrator.earlier_leaders import missing_rollouts
 from swarmlet.manager.orchestrator.kept_tasks import kept_task_actions
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import fill, retire
 from swarmlet.manager.orchestrator.rollout import actions_at_rest, update_actions
 from swarmlet.manager.orchestrator.scale_down import surplus_slots
 from swarmlet.manager.orchestrator.slot import TAKEOVER_WAIT, slot_actions, takeovers_left
-from swarmlet.manager.orchestrator.slot_updates import classify_slot
+from swarmlet.manager.orchestrator.slot_updates import classify_slot, verdict_actions
 from swarmlet.manager.orchestrator.tasks import mode_of, stop, was_assigned
 from swarmlet.manager.orchestrator.update_waits import wait_actions
+from swarmlet.manager.orchestrator.verdicts import adoptions, plan_outcome
 from swarmlet.manager.reconcile import Key, ReconcilePlan, patch
 from swarmlet.rules.nodes.global_nodes import is_paused_for, may_stay
+from swarmlet.rules.rollouts.records import OPEN
 from swarmlet.rules.services.revision import is_held_back, is_unseen
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, is_given_up, last_task, may_follow
 from swarmlet.store.tables import Tables, data_of, slot_key
@@ -104,22 +107,31 @@ class ServiceController:
         return plan
 
     def _plan_all_slots(self, context: PlanContext, plan: ReconcilePlan) -> None:
-        """Plans a service's `pre_start` steps and the tasks of all its slots.
+        """Plans a service's `pre_start` steps, the tasks of all its slots, and the end of its rollout.
 
-        If the spec is new or the update was resumed, plans only to update the rollout stage (`gate.review`).
+        Which tasks belong to the rollout is stored first, and then its stage (`gate.review`).
         """
+        tasks = context.view.tasks.find("service", context.service.id)
+        if edits := missing_rollouts(context, tasks) or adoptions(context, tasks):
+            plan.edits += edits
+            return
         if gate.is_due(context.service):
             plan.edits.append(gate.review(context.service.id, context.now))
             return
         plan_pre_start(context, plan)
         # In a first deployment, no replica is created before the `pre_start` steps have succeeded.
         if not context.is_held_back or context.service.gate.HasField("stable"):
-            plan.gradual = self.plan_service(context, plan)
+            plan.gradual = chain(self.plan_service(context, plan), plan_outcome(context, plan))
 
 
 def _is_at_gate(service: pb.Service) -> bool:
     """Whether the rollout gate has not reviewed the service's spec yet, or holds its revision back."""
     return is_unseen(service) or is_held_back(service)
+
+
+def _is_in_rollout(context: PlanContext) -> bool:
+    """Whether a rollout depends on the service's slots, so that none is planned by itself."""
+    return context.rollout.state in OPEN or context.is_updating or _is_at_gate(context.service)
 
 
 def _slot_inputs(task: pb.Task) -> object:
@@ -134,6 +146,7 @@ def _slot_inputs(task: pb.Task) -> object:
         readiness,
         task.drain,
         task.status.restarts_in_place,
+        task.rollout,
     )
 
 
@@ -207,7 +220,11 @@ def rollout_actions(
         slot_updates.append(classify_slot(context, slot, slot_waits))
         yield
     actions = (canary_actions if context.is_held_back else update_actions)(context, slot_updates)
-    return [*actions, *wait_actions(context, actions, has_slot_acted)]
+    return [
+        *actions,
+        *wait_actions(context, actions, has_slot_acted),
+        *verdict_actions(context, slot_updates),
+    ]
 
 
 def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
@@ -229,7 +246,7 @@ def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, 
             # The next `pre_start` step may be waiting for an earlier step on this node.
             services_to_plan.update([service_id] if _is_at_gate(service) else [])
             continue
-        if context.is_updating or slot.outdated or _is_at_gate(service) or context.budget.is_set:
+        if _is_in_rollout(context) or slot.outdated or context.budget.is_set:
             # The update may have to replace the node's lost tasks, and may be waiting for its delay.
             services_to_plan.add(service_id)
         else:
@@ -277,7 +294,7 @@ def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan
             tasks = view.tasks.find("slot", (service.id, 0, node_id))
             occupants = [last_task(tasks)] if is_given_up(tasks) else filter(is_desired_up, tasks)
             is_outdated = any(map(context.revision.is_outdated, occupants))
-            if context.is_updating or is_outdated or _is_at_gate(service):
+            if _is_in_rollout(context) or is_outdated:
                 # The node may have joined or left those that take part in the update.
                 plan.others.append(service.id)
             elif slot := _slot_of_node(context, node_id, tasks, plan):
@@ -352,7 +369,7 @@ def _may_run_on(context: PlanContext, node: pb.Node, tasks: list[pb.Task]) -> bo
     """Whether the node is eligible for the global service; `tasks` are the service's tasks there."""
     is_updated = (is_desired_up(task) and not context.revision.is_outdated(task) for task in tasks)
     if context.fallback is not None and not any(is_updated):
-        return may_stay(context.service.spec, node, context.fallback.spec.placement)
+        return may_stay(context.service.spec, node, context.fallback.spec.task_template.placement)
     return may_stay(context.service.spec, node)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
+from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -20,6 +21,7 @@ from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.availability import availability_for
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import is_shutting_down
+from swarmlet.rules.rollouts.records import newest_rollout
 from swarmlet.rules.services.readiness import expected_ports
 from swarmlet.rules.tasks.placement_rules import PlacementRules
 from swarmlet.rules.tasks.stop_settings import stopped_until, take_stop_settings
@@ -34,6 +36,13 @@ CLOCK_SLACK = timedelta(minutes=1)
 NOT_ASSIGNED_MESSAGE = "shut down before it was assigned to a node"
 
 type NodeLookup = Callable[[str], pb.Node | None]
+
+
+class EarlierRevision(NamedTuple):
+    """A revision other than a service's current one, from which a task is made."""
+
+    spec: pb.ServiceSpec
+    spec_version: int
 
 
 class NodeFit(Enum):
@@ -145,27 +154,21 @@ def new_task(
     has_to_wait: bool = False,
     start_after: datetime | None = None,
     restarts: int = 0,
-    like: pb.Task | None = None,
+    revision: EarlierRevision | None = None,
     run: int | None = None,
     now: datetime,
 ) -> pb.Task:
-    """Builds a task of the service's current revision, or that of `like`. The caller stores the task.
+    """Builds a task of the service's current revision, or of an earlier one. The caller stores the task.
 
     For a job, `run` is the task's iteration. With `has_to_wait`, the task is only prepared until
     `start_prepared` starts it. The task is PENDING if its addresses can be allocated in this transaction.
     Otherwise it is NEW, and waits for the allocator.
     """
     spec = service.spec
-    if like is None:
-        task = task_model(tx.view, spec, service.spec_version.index)
-    else:
-        task = pb.Task(spec=like.spec, spec_version=like.spec_version)
-        task.endpoint.spec.CopyFrom(like.endpoint.spec)
-        rules = PlacementRules(service, tx.view.nodes.get)
-        rules.apply(task)
-        if node_id and node_id == like.node_id and task.spec.placement.constraints:
-            # The constraints that `like` was created with may have been removed since.
-            task.spec.placement.constraints[:] = rules.of(like).constraints
+    task = task_of_spec(tx.view, *(revision or (spec, service.spec_version.index)))
+    if revision is not None:
+        PlacementRules(service, tx.view.nodes.get).apply(task)
+    task.rollout = newest_rollout(service).number
     task.id, task.name = tx.new_id(), f"{spec.name}.{slot or node_id}"
     task.service_id, task.service_name = service.id, spec.name
     task.service_labels.MergeFrom(spec.labels)
@@ -197,8 +200,8 @@ def next_sequence(view: Tables, task: pb.Task) -> int:
     return max((other.sequence for other in view.with_archived(slot_key(task))), default=0) + 1
 
 
-def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task:
-    """Returns a model task with the fields that all tasks of the spec have in common."""
+def task_of_spec(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task:
+    """Returns a task with only the fields that all tasks of the spec have in common."""
     task = pb.Task(spec=spec.task_template, spec_version=pb.Version(index=spec_version))
     task.endpoint.spec.CopyFrom(spec.endpoint_spec)
     cluster = view.cluster()

@@ -12,9 +12,10 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_ready, is_ready, is_running
 from swarmlet.manager.orchestrator.actions import Act, Action, Wait, wait_for
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.slot_updates import SlotUpdate, no_node_until
+from swarmlet.manager.orchestrator.slot_updates import SlotUpdate
 from swarmlet.manager.orchestrator.tasks import time_of
 from swarmlet.manager.orchestrator.update_events import send
+from swarmlet.manager.orchestrator.verdicts import no_node_until
 from swarmlet.rules.services import updates
 from swarmlet.rules.tasks.restart_policy import timedelta_from_ns
 from swarmlet.rules.tasks.slot_tasks import waits_for_node

@@ -153,8 +153,8 @@ class Problem:
 
 def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
     """Whether the last update probably caused the service's problem, so that a rollback would end it."""
-    update = service["update"]
-    if not service["tasksChanged"]:
+    update, rollout = service["update"], service["lastUpdate"]
+    if not (service["tasksChanged"] or rollout["undoTo"]):
         return False
     if health.unplaced and health.placed_since_update and health.lost:
         # The new spec had a node, which was lost.
@@ -164,7 +164,10 @@ def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
         return False
     if update["state"] in ("updating", "held", "paused"):
         return True
-    if update["state"] != "completed" or now - update["completed"] > SUSPECT_SECONDS:
+    if (
+        not (update["state"] == "completed" or rollout["undoTo"])
+        or now - rollout["completed"] > SUSPECT_SECONDS
+    ):
         return False
     return not health.placed_since_update if health.unplaced else health.failed > 0
 
@@ -193,7 +196,8 @@ def service_problem(
         sentences += (sentence for sentence in stalled if not health.reason or health.reason not in sentence)
         sentences += [f"{budget['reason']}."] if budget["isStalled"] else []
         reported += dict.fromkeys(sentences)
-        undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""
+        target = f"--to {number} " if (number := service["lastUpdate"]["undoTo"]) else ""
+        undo = f' "swarmlet service rollback {target}{name}" undoes its last update.' if is_undoable else ""
         return Problem(
             severity,
             "service",

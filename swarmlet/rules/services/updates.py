@@ -291,7 +291,11 @@ def _supersede(service: pb.Service, spec: pb.ServiceSpec) -> None:
 
     The orchestrator starts the next update if tasks are outdated.
     """
-    last_good = _as_last_good(service.spec) if is_verified(service) else deepcopy(_last_good(service))
+    last_good = (
+        _as_last_good(service.spec, service.spec_version.index)
+        if is_verified(service)
+        else deepcopy(_last_good(service))
+    )
     returns_to_good = classify(last_good.spec, spec) not in (Change.RELEASE, Change.PLACEMENT)
     service.last_good.CopyFrom(last_good)
     if service.HasField("gate"):
@@ -377,7 +381,7 @@ def _start(service: pb.Service, now: datetime) -> None:
         # is known to move tasks, and a change by an older leader, which has stored no `last_good`.
         is_placement = classify(service.previous_spec, service.spec) is Change.PLACEMENT
         if is_new_change and (is_placement or not service.HasField("last_good")):
-            service.last_good.CopyFrom(_as_last_good(service.previous_spec))
+            service.last_good.CopyFrom(_as_last_good(service.previous_spec, service.spec_version.index - 1))
         else:
             _mark_good(service)
     else:
@@ -473,13 +477,15 @@ def _last_good(service: pb.Service) -> pb.LastGoodRevision:
     """Returns the stored last good revision. In a service stored without one, the previous spec is that."""
     is_unfinished = service.update_status.state in UNFINISHED or is_held_back(service)
     if not service.HasField("last_good") and is_unfinished and service.HasField("previous_spec"):
-        return _as_last_good(service.previous_spec)
+        return _as_last_good(service.previous_spec, 0)
     return service.last_good
 
 
-def _as_last_good(spec: pb.ServiceSpec) -> pb.LastGoodRevision:
+def _as_last_good(spec: pb.ServiceSpec, spec_version: int) -> pb.LastGoodRevision:
     """Returns a record of the spec as the revision to roll back to, with its placement marked as verified."""
-    return pb.LastGoodRevision(spec=spec, verified_placement=spec.task_template.placement)
+    return pb.LastGoodRevision(
+        spec=spec, verified_placement=spec.task_template.placement, spec_version=spec_version
+    )
 
 
 def _mark_good(service: pb.Service) -> None:

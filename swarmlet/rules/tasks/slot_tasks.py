@@ -34,6 +34,7 @@ _OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTE
 
 type Key = tuple[int, str]
 """The number of a replica, or the node of a global service's task."""
+type Age = tuple[int, int, int, int, int, int, str]
 type Predicate = Callable[[pb.Task], bool]
 
 
@@ -231,18 +232,18 @@ def slot_of(task: pb.Task) -> Key:
     return (task.slot, "" if task.slot else task.node_id)
 
 
-def age_order(task: pb.Task) -> tuple[int, int, int, int, int, str]:
+def age_order(task: pb.Task) -> Age:
     """Returns a sort key that orders the tasks of a slot from the oldest to the newest.
 
-    The revision, the job iteration and the sequence come before the creation time. They are counters, whereas
-    a clock may be set back, or differ from the previous leader's clock.
+    The rollout, the revision, the job iteration and the sequence come before the creation time. They are
+    counters, whereas a clock may be set back, or differ from the previous leader's clock.
     """
     created = task.created_at
-    counted = (task.spec_version.index, task.job_iteration.index, task.sequence)
+    counted = (task.rollout, task.spec_version.index, task.job_iteration.index, task.sequence)
     return (*counted, created.seconds, created.nanos, task.id)
 
 
-def slot_order(task: pb.Task) -> tuple[int, tuple[int, int, int, int, int, str]]:
+def slot_order(task: pb.Task) -> tuple[int, Age]:
     """Returns a sort key that orders the tasks of one slot as they have succeeded each other.
 
     Unlike in `age_order`, a task comes after the successors that failed to replace it, because the

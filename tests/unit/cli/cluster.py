@@ -4,6 +4,8 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -14,6 +16,9 @@ from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import LocalSwarmServicer, add_LocalSwarmServicer_to_server
 from swarmlet.cli.root import cli
 from swarmlet.control.serving.grpc import add_control_to_server
+from swarmlet.rules.rollouts.outcome import judged_rollout
+from swarmlet.rules.rollouts.records import is_running
+from swarmlet.store.rollouts import replica_reader
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.transport.ttrpc.server import Server
@@ -46,6 +51,9 @@ class Cluster:
         self.socket = socket
         self.fixture = fixture
         self.loop = asyncio.new_event_loop()
+        self._lock = asyncio.Lock()
+        self._services = {service.id: service for service in self.view.services}
+        """As their tasks were last replaced."""
         self.runtime = "process"
         self.failing: set[str] = set()
         """Services whose tasks fail."""
@@ -59,7 +67,10 @@ class Cluster:
         return self.fixture.store.view
 
     def run(self, *args: str, **kwargs: Any) -> Result:
-        return CliRunner().invoke(cli, ["-H", str(self.socket), *args], prog_name="swarmlet", **kwargs)
+        """Runs a command, and returns once the rollouts that it has opened have been judged."""
+        result = CliRunner().invoke(cli, ["-H", str(self.socket), *args], prog_name="swarmlet", **kwargs)
+        asyncio.run_coroutine_threadsafe(self._catch_up(), self.loop).result()
+        return result
 
     def service(self, name: str) -> pb.Service:
         found = self.view.services.by_name(name)
@@ -101,13 +112,35 @@ class Cluster:
         self.change(lose)
 
     async def work(self) -> None:
-        """Replaces a service's tasks whenever the service changes, in place of the orchestrator."""
+        """Replaces and judges a service's tasks whenever the service changes, in place of the leader."""
         store = self.fixture.store
         with store.watching(lambda change: isinstance(change.current, pb.Service)) as watcher:
             while True:
-                for change in await watcher.next():
-                    service = cast(pb.Service, change.current)
-                    await store.update(lambda tx, s=service: self._replace_tasks(tx, s))  # type: ignore[misc]
+                await watcher.next()
+                await self._catch_up()
+
+    async def _catch_up(self) -> None:
+        store = self.fixture.store
+        async with self._lock:
+            services = {service.id: service for service in self.view.services}
+            for service in (self._services | services).values():
+                before = self._services.get(service.id, pb.Service())
+                if service.id not in services or _inputs(service) != _inputs(before):
+                    await store.update(partial(self._replace_tasks, service=service))
+                await store.update(partial(self._judge, service_id=service.id))
+            self._services = services
+
+    def _judge(self, transaction: Transaction, service_id: str) -> None:
+        view, now = transaction.view, datetime.now(UTC)
+        service = view.services.get(service_id)
+        if service is not None and is_running(service):
+            tasks = view.tasks.find("service", service_id)
+            judged = judged_rollout(
+                replica_reader(view, service, tasks, now).read(), tasks, view.nodes.get, now
+            )
+            if judged != service.rollouts[-1]:
+                with transaction.edit(service) as changed:
+                    changed.rollouts[-1].CopyFrom(judged)
 
     def _replace_tasks(self, transaction: Transaction, service: pb.Service) -> None:
         is_gone = transaction.view.services.get(service.id) is None
@@ -130,6 +163,10 @@ class Cluster:
                 task.desired_state = pb.TASK_STATE_SHUTDOWN
                 task.spec.restart_policy.condition = pb.RESTART_CONDITION_NONE
             transaction.create(task)
+
+
+def _inputs(service: pb.Service) -> object:
+    return service.spec, service.update_status, service.dependencies
 
 
 @contextmanager

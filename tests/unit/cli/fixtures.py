@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.convergence import convergence, goal
+from swarmlet.convergence import goal
+from swarmlet.rules.rollouts import replicas
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_cluster
 from tests.unit.cli.cluster import Cluster, served
@@ -34,8 +35,8 @@ def cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, objects: Sequence[StoredObject]
 ) -> Iterator[Cluster]:
     """A daemon with the real Control. Commands skip the monitor period and run in `tmp_path`."""
-    monkeypatch.setattr(goal, "monitor_ns_of", lambda config: config.monitor_ns)
-    monkeypatch.setattr(convergence, "SETTLING_SECONDS", 0.0)
+    for module in (goal, replicas):
+        monkeypatch.setattr(module, "monitor_ns_of", lambda config: config.monitor_ns)
     monkeypatch.chdir(tmp_path)
     found = Cluster(tmp_path / "s.sock", make_fixture(a_cluster(feature_level=FEATURE_LEVEL), *objects))
     with served(found):

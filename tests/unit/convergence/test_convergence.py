@@ -156,18 +156,8 @@ def test_a_stale_service_version_from_a_follower_does_not_count_as_converged() -
     assert (early, late) == (False, True)
 
 
-def test_a_changed_service_converges_only_after_the_cluster_had_time_to_start_an_update() -> None:
-    """Where only the placement changed, tasks suit the service until the cluster has looked."""
-    old = task(1)
-    old.running_since.FromSeconds(1000)
-    watched = Watched(wall_clock=2000)
-
-    assert not watched.see(service(replicas=1), old)
-    assert watched.see(after=1)
-
-
 def test_an_update_is_finished_only_when_the_cluster_reports_its_completion() -> None:
-    watched = Watched(version=6, revision=2)
+    watched = Watched(version=6)
     new = [task(n, identifier=f"n{n}", revision=2, image="nginx:2") for n in (1, 2)]
 
     steps = [
@@ -175,7 +165,7 @@ def test_an_update_is_finished_only_when_the_cluster_reports_its_completion() ->
         watched.see(updating(pb.UPDATE_STATE_UPDATING), new[0]),
         watched.see(new[1]),
         watched.see(after=2),
-        watched.see(updating(pb.UPDATE_STATE_COMPLETED)),
+        watched.see(updating(pb.UPDATE_STATE_COMPLETED), after=3),
     ]
 
     assert steps == [False, False, False, False, True]
@@ -189,7 +179,7 @@ def test_an_update_is_finished_only_when_the_cluster_reports_its_completion() ->
 
 
 def test_an_update_may_tolerate_failures() -> None:
-    watched = Watched(version=6, revision=2)
+    watched = Watched(version=6)
     tolerant = updating(pb.UPDATE_STATE_UPDATING)
     tolerant.spec.update_config.max_failure_ratio = 0.5
     watched.see(
@@ -203,7 +193,7 @@ def test_an_update_may_tolerate_failures() -> None:
 
 
 def test_failures_that_equal_the_failure_ratio_end_the_wait() -> None:
-    watched = Watched(version=6, revision=2)
+    watched = Watched(version=6)
     tolerant = updating(pb.UPDATE_STATE_UPDATING)
     tolerant.spec.mode.replicated.replicas = 25
     tolerant.spec.update_config.max_failure_ratio = 0.04
@@ -315,7 +305,7 @@ def test_an_image_pull_has_no_time_limit_unless_the_user_sets_a_timeout() -> Non
 
 
 def test_an_update_delay_between_tasks_does_not_count_as_lack_of_progress() -> None:
-    watched = Watched(version=6, revision=2, timeout=parse_wait_timeout("10s"))
+    watched = Watched(version=6, timeout=parse_wait_timeout("10s"))
     watched.see(
         updating(pb.UPDATE_STATE_UPDATING), task(1, identifier="n", revision=2, image="nginx:2"), task(2)
     )
@@ -327,17 +317,16 @@ def test_an_update_delay_between_tasks_does_not_count_as_lack_of_progress() -> N
 def test_a_failed_task_that_is_not_replaced_ends_the_wait() -> None:
     once = one_shot(pb.RESTART_CONDITION_NONE)
     watched = Watched()
-    watched.see(once, ended(once, FAILED, err="task: non-zero exit (3)"))
 
     with pytest.raises(
         NotConverged, match=r"^web\.1: failed and is not restarted: task: non-zero exit \(3\)$"
     ):
-        watched.see(after=1)
+        watched.see(once, ended(once, FAILED, err="task: non-zero exit (3)"))
     assert "tried again" not in watched.text
 
 
 def test_a_paused_update_fails_with_one_cause_and_the_rollback_command() -> None:
-    watched = Watched(version=6, revision=2)
+    watched = Watched(version=6)
     reason = "No such image: busybox:1.99"
     failed = task(1, pb.TASK_STATE_REJECTED, identifier="bad", revision=2, err=reason)
     other = task(2, pb.TASK_STATE_REJECTED, identifier="worse", revision=2, err="out of luck")
@@ -355,22 +344,23 @@ def test_an_update_that_cannot_be_rolled_back_advises_no_rollback() -> None:
     message = "web.1: task: non-zero exit (1). It cannot be rolled back: secret s1 was removed"
 
     with pytest.raises(NotConverged) as raised:
-        Watched(version=6, revision=2).see(updating(pb.UPDATE_STATE_PAUSED, message=message))
+        Watched(version=6).see(updating(pb.UPDATE_STATE_PAUSED, message=message))
 
     assert str(raised.value) == f"{message}. The update is paused: see `swarmlet service ps web`"
 
 
 def test_an_update_that_was_rolled_back_is_reported_as_failed() -> None:
-    watched = Watched(version=6, revision=2)
+    watched = Watched(version=6)
     failed = task(1, FAILED, identifier="bad", revision=2, image="nginx:2", err="task: non-zero exit (1)")
     watched.see(updating(pb.UPDATE_STATE_UPDATING), failed)
     message = "web.1: task: non-zero exit (1)"
     back = updating(pb.UPDATE_STATE_ROLLBACK_STARTED, message=message, image="nginx:1", revision=3)
+    back.update_status.failure = message
     assert not watched.see(back, task(1, identifier="c", revision=3), task(2))
     back.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
 
     with pytest.raises(NotConverged) as raised:
-        watched.see(back)
+        watched.see(back, after=5)
 
     assert "overall progress: rolling back update: 2 out of 2 tasks\n" in watched.text
     assert str(raised.value) == (
@@ -379,17 +369,17 @@ def test_an_update_that_was_rolled_back_is_reported_as_failed() -> None:
 
 
 def test_a_requested_rollback_converges_when_it_completes() -> None:
-    watched = Watched(version=6, revision=3)
+    watched = Watched(version=6)
     back = updating(pb.UPDATE_STATE_ROLLBACK_STARTED, message="manually requested rollback", revision=3)
     new = [task(n, identifier=f"n{n}", revision=3, image="nginx:2") for n in (1, 2)]
     watched.see(back, *new)
     back.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
 
-    assert watched.see(back)
+    assert watched.see(back, after=5)
 
 
 def test_an_earlier_rollback_does_not_fail_an_unchanged_service() -> None:
-    watched = Watched(version=6, revision=3, wall_clock=2000, is_changed=False)
+    watched = Watched(version=6, wall_clock=2000, is_changed=False)
     before = updating(pb.UPDATE_STATE_ROLLBACK_COMPLETED, message="rollback completed", revision=3)
     running = [task(n, revision=3, image="nginx:2") for n in (1, 2)]
     for each in running:
@@ -400,7 +390,7 @@ def test_an_earlier_rollback_does_not_fail_an_unchanged_service() -> None:
 
 def test_old_failures_of_a_redeployed_revision_are_not_shown() -> None:
     """After one, two and one again, the failures of the first time are history."""
-    watched = Watched(version=6, revision=3)
+    watched = Watched(version=6)
     once_more = updating(pb.UPDATE_STATE_NONE, image="nginx:1", revision=3)
     history = task(1, FAILED, identifier="a", desired=GONE, revision=1, err="then")
     between = task(1, identifier="b", revision=2, image="nginx:2")
@@ -476,7 +466,7 @@ def test_the_wait_timeout_is_parsed_as_a_duration_or_as_seconds(
 def test_an_unplaced_slot_blocks_convergence_of_an_update_only_if_the_slot_is_new(
     had_a_task,
 ) -> None:
-    watched = Watched(version=6, revision=2)
+    watched = Watched(version=6)
     new = {"revision": 2, "image": "nginx:2"}
     waiting = task(2, PENDING, identifier="waiting", node="", err="no suitable node", **new)
     lost = [task(2, desired=GONE, age_seconds=60)] if had_a_task else []

@@ -15,7 +15,8 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.convergence.goal import Goal
 from swarmlet.dashboard import dependencies, stacks, worker
 from swarmlet.dashboard.request_context import PARTS
-from tests.builders import a_cluster, a_config, a_node, a_service, a_task
+from swarmlet.rules.rollouts.records import record_creation
+from tests.builders import NOW, a_cluster, a_config, a_node, a_service, a_task
 from tests.unit.dashboard import pages as dashboard
 from tests.unit.dashboard.pages import Pages
 
@@ -247,7 +248,9 @@ async def test_a_service_is_not_deployed_if_its_dependency_does_not_come_up(monk
 async def test_the_wait_for_a_migration_ends_if_its_pull_hangs(monkeypatch) -> None:
     monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 0.1)
     migrate = in_stack(a_service("shop_migrate"))
-    pulling, goal = a_task(migrate, state=pb.TASK_STATE_PREPARING), Goal(migrate, must_complete=True)
+    migrate.dependencies.must_complete = True
+    record_creation(migrate, NOW)
+    pulling, goal = a_task(migrate, state=pb.TASK_STATE_PREPARING), Goal(migrate)
     async with the_pages(migrate, pulling) as pages, asyncio.timeout(5):
         with pytest.raises(FailedPrecondition, match="preparing"):
             await dependencies.until_converged(pages.fixture.control, goal, lambda: None)

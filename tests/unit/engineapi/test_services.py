@@ -15,7 +15,8 @@ from swarmlet.engineapi.preserve_fields import preserve_fields
 from swarmlet.registry import pinning
 from swarmlet.registry.distribution import Credentials
 from swarmlet.registry.pinning import PinnedImage
-from tests.builders import a_cluster, a_job, a_network, a_node, a_service, a_task
+from swarmlet.rules.rollouts.records import record_creation
+from tests.builders import NOW, a_cluster, a_job, a_network, a_node, a_service, a_task
 from tests.unit.engineapi.api import Api, an_api
 from tests.unit.engineapi.services import SPEC, stored
 
@@ -82,7 +83,9 @@ async def test_an_update_requires_the_current_version() -> None:
 
 @pytest.mark.parametrize("defaults", ["0", "1"])
 async def test_update_that_sends_back_what_was_read_changes_nothing(defaults: str) -> None:
-    async with an_api(a_service("web")) as api:
+    service = a_service("web")
+    record_creation(service, NOW)
+    async with an_api(service) as api:
         before = stored(api)
 
         await change(api, (await api.get("/services/web", insertDefaults=defaults))["Spec"])

@@ -6,8 +6,8 @@ import time
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.convergence.goal import READY_SECONDS
 from swarmlet.engineapi import tasks
+from swarmlet.rules.rollouts.replicas import READY_SECONDS
 from tests.builders import a_node, a_service, a_task
 from tests.unit.engineapi.api import an_api
 

@@ -24,6 +24,7 @@ from swarmlet.manager.reconcile import Controller, Edit, Key
 from swarmlet.manager.usage import UsageCache
 from swarmlet.node.manager.extensions import CONTROLLERS
 from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.rollouts.records import record_creation
 from swarmlet.rules.services import updates
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject, slot_key
@@ -138,6 +139,9 @@ class Cluster:
         self._committed()
 
     def add[T: StoredObject](self, value: T) -> None:
+        if isinstance(value, pb.Service) and not (value.rollouts or value.update_status.state):
+            value = deepcopy(value)
+            record_creation(value, self.now)
         self.commit(lambda tx: tx.create(value))
 
     def update_service(

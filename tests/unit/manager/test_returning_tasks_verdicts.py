@@ -170,7 +170,7 @@ def test_a_task_whose_node_is_back_is_reinstated_if_it_is_still_wanted(settings,
     assert decide(SlotState(settings, tasks)) == expected
 
 
-ROTATED = {"gate": {"stable": {"spec": container(secrets=[{"secret_id": "new"}])}}}
+ROTATED = {"last_good": {"spec": {"task_template": container(secrets=[{"secret_id": "new"}])}}}
 
 
 @cases(

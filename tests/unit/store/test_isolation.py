@@ -26,6 +26,7 @@ READS = {
     "by_name": lambda view: view.services.by_name("web"),
     "is_spec_of": lambda view: view.services.is_spec_of(pb.Service(id="web"), 1),
     "revisions_of": lambda view: view.history.revisions_of("web"),
+    "newest_revision_of": lambda view: view.history.newest_revision_of("web"),
     "has_revisions": lambda view: view.history.has_revisions("web"),
     "refers_to": lambda view: view.history.refers_to("secret"),
     "service_ids": lambda view: view.history.service_ids(),

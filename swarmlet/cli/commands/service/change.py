@@ -36,6 +36,7 @@ lazy from swarmlet.cli.wait.progress import wait_for_services
 lazy from swarmlet.client.client import Client
 lazy from swarmlet.client.registry_auth import registry_auth
 lazy from swarmlet.client.stack_client import cluster_of, result_of
+lazy from swarmlet.convergence.goal import created_service
 lazy from swarmlet.rules.services.scaling import set_replicas
 lazy from swarmlet.stack.preview import Preview, preview_rollback, preview_update
 lazy from swarmlet.stack.rollback import rollback_target
@@ -74,8 +75,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **flags: Any) -> No
     response = client.create(spec, losses_shown=True)
     warn((*lookup.warnings, *response.warnings))
     click.echo(response.service_id)
-    created = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
-    _wait(client, [created], flags)
+    _wait(client, [created_service(response.service_id, spec)], flags)
 
 
 @click.command("scale", cls=Command, usage="SERVICE=REPLICAS [SERVICE=REPLICAS...]", completes=_complete)

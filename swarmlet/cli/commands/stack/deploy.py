@@ -28,6 +28,7 @@ from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.work import CommandRecord
 from swarmlet.compose.convert import Stack
 from swarmlet.convergence.goal import Goal
+from swarmlet.convergence.results import CannotAwait
 from swarmlet.rules.data.volumes import describe_claimed
 from swarmlet.rules.services.dependencies import runs_once
 from swarmlet.stack.deployment import Deployment
@@ -176,7 +177,9 @@ class _Run:
             client, flags["wait_timeout"], see=self._see, awaits_start=stack.is_project
         )
         self._progress = _TerminalProgress(client, plan, self._waiting, flags)
-        self._deployment = Deployment(plan, cluster, self._progress, is_edit=not plan.is_deployment)
+        self._deployment = Deployment(
+            plan, cluster, self._progress, is_edit=not plan.is_deployment, needs_outcome=self.undoes
+        )
         self._is_refused = False
         """Whether the cluster has refused one of the changes."""
         self._has_made_all_changes = False
@@ -222,8 +225,11 @@ class _Run:
             self._work.finish()
 
     def _wait(self) -> None:
-        awaited = self._waiting.services.values()
-        result_of(self._progress.wait(lambda: all(pending.is_over for pending in awaited)))
+        if self._deployment.is_unchecked:
+            raise WaitAborted(
+                f"{CannotAwait()}\nThe change continues in the cluster: see `swarmlet {self._see}`"
+            )
+        self._progress.wait_for_all()
 
     def _record(self) -> None:
         """Fills in the result."""
@@ -394,4 +400,10 @@ class _TerminalProgress:
             self._waiting.until(is_enough, self._draw)
         finally:
             # So that messages appear below what was drawn.
+            self._display.close()
+
+    def wait_for_all(self) -> None:
+        try:
+            self._waiting.until_all_are_over(self._draw)
+        finally:
             self._display.close()

@@ -5,7 +5,6 @@ from swarmlet.cli.commands.service.history import created_columns
 from swarmlet.cli.images.resolve import LocalNames
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.client.client import Client
-from swarmlet.client.requests import stack_filter
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.control.changes.revision_changes import HistoryEntry
 from swarmlet.rules.commands.records import stack_subject, unfinished
@@ -27,7 +26,7 @@ def write_history(client: Client, stack: str, template: str | None) -> None:
     """Prints the stack's deployments, the oldest first."""
     histories = result_of(read_histories(cluster_of(client), stack))
     deployments = past_deployments(stack, histories)
-    tasks, local_names = client.find(pb.Task, stack_filter(stack)), LocalNames(client)
+    local_names = LocalNames(client)
     work = client.read(client.control.GetWork, pb.GetWorkRequest(name=stack_subject(stack))).work
     unfinished_since_ns = [record.started_at.ToNanoseconds() for record in unfinished(work)]
     rows = []
@@ -36,7 +35,7 @@ def write_history(client: Client, stack: str, template: str | None) -> None:
             # It may lack services, and its number may be wrong.
             continue
         first, last = deployment[0][1], deployment[-1][1]
-        outcome = outcome_of(deployment, histories, tasks)
+        outcome = outcome_of(deployment, histories)
         if outcome == "deployed" and any(ns <= last.created_at.ToNanoseconds() for ns in unfinished_since_ns):
             outcome = "unfinished"
         services_by_image: dict[str, list[str]] = {}

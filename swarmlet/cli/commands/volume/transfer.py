@@ -21,6 +21,7 @@ lazy from swarmlet.api.updatestate import PAUSED
 lazy from swarmlet.cli.output.files import check_output, output_file
 lazy from swarmlet.cli.output.screen import Display, display_for
 lazy from swarmlet.cli.wait.progress import wait_for_services
+lazy from swarmlet.cli.wait.services import checked_services
 lazy from swarmlet.client.client import Client
 lazy from swarmlet.client.losses import Warnings
 lazy from swarmlet.rules.data.volumes import is_moving
@@ -172,14 +173,14 @@ def _report_move(claims: Sequence[pb.VolumeClaim]) -> None:
 
 def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout | None, quiet: bool) -> None:
     """Waits until the services of a volume that was moved or restored run again."""
-    services = [
-        service
+    service_ids = [
+        service.id
         for service in client.find(pb.Service)
         if service.id in ids
         and not service.HasField("job_status")
         and service.update_status.state not in PAUSED
     ]
-    wait_for_services(client, services, timeout=timeout, quiet=quiet)
+    wait_for_services(client, checked_services(client, service_ids), timeout=timeout, quiet=quiet)
 
 
 def _follow_move(client: Client, begun: pb.MoveVolumeResponse, display: Display) -> list[pb.VolumeClaim]:

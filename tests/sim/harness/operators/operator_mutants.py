@@ -12,10 +12,12 @@ from swarmlet.compose import convert
 from swarmlet.control.operations import runs
 from swarmlet.control.resources import revisions, secrets_configs, services
 from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.goal import Goal
+from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.manager.orchestrator import rollout, slot
 from swarmlet.manager.preview.losses import writers
 from swarmlet.manager.volumes import mover as volume_mover
-from swarmlet.stack import deployment, preview, rollback
+from swarmlet.stack import deployment, outcomes, preview, rollback
 from swarmlet.store import volumes
 from swarmlet.store.transaction import Transaction
 
@@ -38,7 +40,17 @@ def deployments_that_ignore_orphans() -> object:
 
 
 def commands_that_do_not_wait() -> object:
-    return mock.patch.object(Convergence, "_is_over", lambda *_: True)
+    return mock.patch.object(
+        Convergence, "evaluate", lambda self, _: ConvergenceStatus(self.goal.service, is_over=True)
+    )
+
+
+def waits_that_read_the_newest_rollout() -> object:
+    return mock.patch.object(Goal, "rollout_in", lambda _, service: service.rollouts[-1].number)
+
+
+def histories_that_ignore_rollouts() -> object:
+    return mock.patch.object(outcomes, "rollout_of_revision", lambda *_: None)
 
 
 def rollbacks_that_keep_the_new_config() -> object:

@@ -27,7 +27,7 @@ from swarmlet.cli import root
 from swarmlet.client import client
 from swarmlet.control.interface import CallOptions
 from swarmlet.control.serving.grpc import add_control_to_server
-from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.stopwatch import RunningTimes
 from swarmlet.monitoring import report
 from swarmlet.registry import distribution, pinning
 from swarmlet.registry.reference import ImageReference
@@ -84,7 +84,7 @@ class Terminal:
             for module, name, stand_in in _blocking_imports():
                 stack.enter_context(mock.patch.object(module, name, stand_in))
             for patch in (
-                mock.patch.dict(Convergence.__init__.__kwdefaults__, wall_clock=lockstep.wall_clock),
+                mock.patch.dict(RunningTimes.__init__.__kwdefaults__, wall_clock=lockstep.wall_clock),
                 mock.patch.object(client, "BlockingChannel", channel),
                 mock.patch.object(client.Address, "check", lambda address: self._check(address)),
                 mock.patch.object(client.Address, "_age_of", lambda *_: None),

@@ -1,5 +1,6 @@
 """Deploys releases of the project "shop" for a `MemberOperator`, and reads what the engines really run."""
 
+import json
 import re
 
 import yaml
@@ -70,3 +71,9 @@ def record_runs(operator, *, failing=(), seconds=1.0):
 
 async def follow_advice(operator, output, command):
     await run(operator, re.search(rf'"swarmlet ({command} [^"]+)"', output)[1])
+
+
+async def outcomes(operator):
+    """Returns those of the project's deployments, the oldest first."""
+    output = await run(operator, "stack history --format json shop")
+    return [json.loads(line)["Outcome"] for line in output.splitlines()]

@@ -18,6 +18,7 @@ import yaml
 from swarmlet.api.taskstate import is_ready
 from tests.sim.harness.operators.member_operator import MemberEngine, operating
 from tests.sim.harness.story import story
+from tests.sim.stories.compose import releases
 from tests.simulated import Behaviour
 from tests.simulated_sockets import SimulatedSockets, simulate_sockets
 
@@ -756,3 +757,15 @@ async def test_a_project_that_listens_only_on_loopback_is_told_the_key_for_its_f
     advice = re.search("add `(.*)` to the service", (await up()).stderr)[1]
 
     assert (await up(**yaml.safe_load(advice))).status == 0
+
+
+@story(site, {"act": "replicas"}, {"act": "stop"})
+async def test_every_deployment_of_a_service_on_loopback_fails(site):
+    operator, act = site.operator, site.case["act"]
+    await releases.up(operator, status=1, web=releases.service("loopback:0", ports=["8000:80"]))
+    if act == "stop":
+        await releases.compose(operator, "stop")
+
+    await releases.up(
+        operator, status=1, web=releases.service("loopback:0", 1 + (act == "replicas"), ports=["8000:80"])
+    )

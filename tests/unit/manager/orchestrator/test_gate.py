@@ -151,22 +151,15 @@ def test_the_stable_revision_is_the_last_good_one_regardless_of_the_tasks_revisi
 
 
 @pytest.mark.parametrize(
-    ("previous", "passed", "version", "expected"),
-    [
-        ({}, b"", 6, ("image:1", 5)),
-        ({}, b"", 1, ("image:1", 1)),
-        (STEPS, LOW, 5, ("image:1", 4)),
-        (STEPS, b"", 5, ("", 0)),
-    ],
+    ("previous", "passed", "image"), [({}, b"", "image:1"), (STEPS, LOW, "image:1"), (STEPS, b"", "")]
 )
-def test_without_tasks_the_previous_spec_is_stable_if_it_has_passed(previous, passed, version, expected):
+def test_without_tasks_the_previous_spec_is_stable_if_it_has_passed(previous, passed, image):
     service = with_unseen_spec(BOTH, digest=passed)
     service.previous_spec.MergeFrom(pb.ServiceSpec(**previous))
-    service.spec_version.index = version
 
     stable = reviewed(service).gate.stable
 
-    assert (stable.spec.container_spec.image, stable.spec_version.index) == expected
+    assert stable.spec.container_spec.image == image
 
 
 def test_a_first_deployment_has_no_canaries_and_is_no_update():

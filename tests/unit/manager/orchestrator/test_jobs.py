@@ -20,6 +20,7 @@ from tests.builders import (
 from tests.unit.manager.harness import Cluster
 from tests.unit.manager.plans.controllers import concurrent_write, effects_of, effects_of_edits, planned
 from tests.unit.manager.plans.nodes import NODES, with_nodes
+from tests.unit.manager.plans.state import store_rollouts
 from tests.unit.manager.plans.task_states import (
     ASSIGNED,
     COMPLETE,
@@ -265,6 +266,7 @@ def test_planning_a_large_job_yields_between_slots() -> None:
     done = [a_task(job, slot, pb.TASK_STATE_COMPLETE, job_iteration=pb.Version()) for slot in range(1, 101)]
     failed = [a_task(job, slot, pb.TASK_STATE_FAILED, job_iteration=pb.Version()) for slot in range(101, 201)]
     store = make_store(job, *done, *failed)
+    store_rollouts(store.view)
 
     steps = list(JOBS.plan(store.view, job.id, NOW).gradual)
 

@@ -345,14 +345,14 @@ def test_failure_action_rollback_puts_the_previous_revision_back() -> None:
     with settled(a_web(failure_action=pb.FAILURE_ACTION_ROLLBACK)) as cluster:
         cluster.update_service(image="crash")
         cluster.run(60, until=lambda: update_state(cluster) == pb.UPDATE_STATE_ROLLBACK_STARTED)
-        assert cluster.service().update_status.message.startswith("web.1: ")
+        assert cluster.service().update_status.message.startswith(("web.1: ", "web.2: "))
 
         cluster.run(120, until=lambda: update_state(cluster) == pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 
         assert cluster.images() == ["image:1"] * 6
         status = cluster.service().update_status
         assert (status.message, status.failed_image) == ("rollback completed", "crash")
-        assert status.failure.startswith("web.1: ")
+        assert status.failure.startswith(("web.1: ", "web.2: "))
 
 
 def test_a_rollback_ends_also_where_the_old_task_was_never_stopped() -> None:

@@ -140,7 +140,7 @@ def test_the_new_task_waits_for_the_old_one_unless_it_starts_first(order, waits_
         "before the beginning": (-100, crashed(ended=-101), [1]),
         "at the beginning": (-100, crashed(ended=-100), []),
         "clocks a minute apart": (60, crashed(), [1]),
-        "clock set back": (61, crashed(), []),
+        "clock set back": (61, crashed(rollout=1), []),
         "stopped": (-100, new(1, SHUTDOWN, ended=-20), [1]),
         "of an earlier update": (-100, crashed(spec_version={"index": 4}), [1]),
     },

@@ -33,7 +33,9 @@ def rotating(stable="after", *, budget=None, **config):
         "rotated_secrets": {"before": "after"},
     }
     spec = {"canary": {"tasks": 1}, "update_config": config, "disruption_budget": budget}
-    return web(3, pb.UPDATE_STATE_HELD, gate=gate, **spec)
+    service = web(3, pb.UPDATE_STATE_HELD, gate=gate, **spec)
+    service.previous_spec.task_template.CopyFrom(with_secret(stable))
+    return service
 
 
 def planned_rotation(service, *tasks):
@@ -46,7 +48,6 @@ def planned_rotation(service, *tasks):
 @pytest.mark.parametrize("other_digest", [None, b"\x00", b"\xff" * 32])
 def test_the_stable_revision_and_the_previous_spec_get_the_secret_before_any_task(other_digest):
     service = rotating("before")
-    service.previous_spec.task_template.CopyFrom(with_secret("before"))
     service.gate.stable_digest = other_digest or revision_digest(service.previous_spec)
 
     state = planned_rotation(service, stale(1)).commit()

@@ -18,6 +18,7 @@ from tests.builders import (
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
 from tests.unit.manager.plans.controllers import effects_of, planned
 from tests.unit.manager.plans.nodes import with_nodes
+from tests.unit.manager.plans.state import store_rollouts
 from tests.unit.manager.plans.task_states import FAILED, REMOVE, SHUTDOWN, STARTING
 from tests.unit.manager.plans.variants import NEVER_RESTARTED, OUTDATED, held_back
 
@@ -260,6 +261,7 @@ def test_the_next_leader_finishes_an_interrupted_reconciliation() -> None:
 def test_planning_a_large_service_yields_between_slots() -> None:
     service = a_service("web", replicas=100)
     store = make_store(service, *(a_task(service, slot) for slot in range(1, 101)))
+    store_rollouts(store.view)
 
     steps = list(REPLICATED.plan(store.view, service.id, NOW).gradual)
 

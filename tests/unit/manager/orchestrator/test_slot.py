@@ -506,10 +506,10 @@ def test_the_task_of_an_empty_slot_is_only_prepared_while_its_slot_or_data_is_in
     assert [each.desired_state for each in state.created] == [desired]
 
 
-@pytest.mark.parametrize(("earlier", "version"), [(1, 2), (4, 4), (6, 5)])
-def test_a_stable_task_counts_as_its_slots_newest_but_as_older_than_the_canaries(earlier, version):
+@pytest.mark.parametrize("earlier", [1, 4, 6])
+def test_a_stable_task_has_the_version_of_the_last_good_revision(earlier):
     state = SlotState([AT_CANARIES, STABLE], [failed_task("old", spec_version={"index": earlier})])
 
     state.changes_by(fill(state.context, 1, "", [state["old"]]))
 
-    assert [each.spec_version.index for each in state.created] == [version]
+    assert [each.spec_version.index for each in state.created] == [2]

@@ -7,6 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.manager.orchestrator.tasks import (
+    EarlierRevision,
     NodeFit,
     is_over,
     mode_of,
@@ -15,7 +16,7 @@ from swarmlet.manager.orchestrator.tasks import (
     slot_is_free,
     start_prepared,
     stop,
-    task_model,
+    task_of_spec,
     unchanged_service,
     was_assigned,
 )
@@ -170,7 +171,11 @@ def test_a_new_task_that_has_to_wait_is_only_prepared():
     ],
 )
 def test_a_new_task_waits_for_the_allocator_while_a_port_or_network_is_missing(service, like):
-    status = made(service, like=like).status
+    revision = like and EarlierRevision(
+        pb.ServiceSpec(task_template=like.spec, endpoint_spec=like.endpoint.spec), 1
+    )
+
+    status = made(service, revision=revision).status
 
     assert (status.state, status.message, status.timestamp.ToDatetime(NOW.tzinfo)) == (NEW, "created", NOW)
 
@@ -184,14 +189,14 @@ def test_a_new_task_waits_for_the_allocator_while_a_port_or_network_is_missing(s
         ("image:4", b"own", "image:2"),
     ],
 )
-def test_a_task_copied_from_another_gets_the_newest_login_for_its_image(image, login, rollback_image):
+def test_a_task_of_an_earlier_revision_gets_the_newest_login_for_its_image(image, login, rollback_image):
     def template(image, login):
         return pb.TaskSpec(container_spec={"image": image, "pull_auth": login})
 
     service = a_service(task_template=template("image:3", b"present"))
     service.previous_spec.task_template.CopyFrom(template("image:2", b"previous"))
 
-    task = made(service, like=pb.Task(spec=template(image, b"own")))
+    task = made(service, revision=EarlierRevision(pb.ServiceSpec(task_template=template(image, b"own")), 1))
 
     assert (task.spec, task.rollback_image) == (template(image, login), rollback_image)
 
@@ -208,7 +213,7 @@ def test_a_task_copied_from_another_gets_the_newest_login_for_its_image(image, l
 def test_the_default_log_driver_is_for_tasks_without_log_settings(default, own, name, is_default):
     store = make_store(a_cluster(spec={"task_defaults": {"log_driver": {"name": default}}}))
 
-    spec = task_model(store.view, a_service(task_template={"log_driver": own}).spec, 1).spec
+    spec = task_of_spec(store.view, a_service(task_template={"log_driver": own}).spec, 1).spec
 
     assert (spec.log_driver.name, spec.has_default_log_driver) == (name, is_default)
 

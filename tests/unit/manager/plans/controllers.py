@@ -5,13 +5,14 @@ from datetime import datetime
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.manager.orchestrator.services import ServiceController
 from swarmlet.manager.reconcile import Controller, Edit, Key, ReconcilePlan
 from swarmlet.store.store import Store
 from swarmlet.store.tables import StoredObject
 from swarmlet.store.watch import ObjectChange
 from tests.builders import NOW
 from tests.unit.manager.harness import now_or_never
-from tests.unit.manager.plans.state import State
+from tests.unit.manager.plans.state import State, store_rollouts
 from tests.unit.manager.plans.variants import merged
 
 
@@ -25,6 +26,8 @@ def keys_after_change(
 
 def planned(controller: Controller, store: Store, key: Key, now: datetime = NOW) -> ReconcilePlan:
     """Returns the finished plan for the key, with all of its edits in `edits`."""
+    if isinstance(controller, ServiceController):
+        store_rollouts(store.view, now)
     plan = controller.plan(store.view, key, now)
     plan.edits[:0] = [edit for edit in plan.gradual if edit is not None]
     return plan

@@ -10,7 +10,7 @@ from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.store.tables import slot_key
 from tests.builders import NOW, a_cluster, a_service, a_task, make_store
 from tests.unit.manager.plans.nodes import NODES
-from tests.unit.manager.plans.state import State
+from tests.unit.manager.plans.state import State, store_rollouts
 from tests.unit.manager.plans.times import at
 from tests.unit.manager.plans.variants import merged
 
@@ -70,6 +70,7 @@ class RolloutState(State):
             stored = self.view.table_of(type(given)).get(given.id)
             for field in filter(given.HasField, ("created_at", "updated_at")):
                 getattr(stored, field).CopyFrom(getattr(given, field))
+        store_rollouts(self.view)
         self.context = PlanContext(self.view, self.service, NOW)
 
     @property
@@ -86,7 +87,7 @@ class RolloutState(State):
         return [sort_slot(self.context, self.view.tasks.find("slot", key)) for key in keys]
 
     def plan_rollout(self):
-        """Plans the update's own steps: neither those of its slots, nor the record of its wait."""
+        """Plans the update's own steps: neither those of its slots, nor its wait and verdicts."""
 
         def plan():
             actions = yield from services.rollout_actions(
@@ -94,7 +95,7 @@ class RolloutState(State):
             )
             carry_out(actions, self.plan)
 
-        with mock.patch.object(services, "wait_actions", lambda *_: []):
+        with mock.patch.multiple(services, wait_actions=lambda *_: [], verdict_actions=lambda *_: []):
             list(plan())
         return self
 

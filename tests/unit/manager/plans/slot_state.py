@@ -90,7 +90,10 @@ JOB = {
     "job_status": {"job_iteration": {"index": 3}, "last_execution": at(-60)},
 }
 AT_CANARIES = {"gate": {"spec_version": {"index": 6}, "stage": pb.ROLLOUT_STAGE_CANARY}}
-STABLE = {"gate": {"stable": {"spec": container(image="image:0"), "spec_version": {"index": 2}}}}
+STABLE = {
+    "gate": {"stable": {"spec": container(image="image:0")}},
+    "last_good": {"spec": {"task_template": container(image="image:0")}, "spec_version": 2},
+}
 
 
 def service_with(*settings):

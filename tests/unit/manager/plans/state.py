@@ -2,11 +2,33 @@
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_to_run
+from swarmlet.api.updatestate import PAUSED, UPDATING
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.verdicts import adoptions
 from swarmlet.manager.reconcile import ReconcilePlan
+from swarmlet.rules.rollouts.takeover import derived_rollout_number, is_recorded
+from swarmlet.store.rollouts import with_rollouts
 from swarmlet.store.tables import unwrap
 from swarmlet.store.transaction import Transaction
 from tests.builders import NOW
 from tests.unit.manager.harness import now_or_never
+
+
+def store_rollouts(view, now=NOW):
+    """Gives services and tasks that a test has built their rollouts, as a new leader would.
+
+    Times and versions stay, and a rollout without an update has succeeded.
+    """
+    for service in [service for service in view.services if not is_recorded(service)]:
+        service.CopyFrom(with_rollouts(view, service, now))
+        if service.update_status.state not in (*UPDATING, *PAUSED):
+            service.rollouts[-1].state = pb.ROLLOUT_STATE_SUCCEEDED
+        context = PlanContext(view, service, now)
+        for task in view.tasks.find("service", service.id):
+            task.rollout = task.rollout or derived_rollout_number(service, task)
+            if adoptions(context, [task]):
+                task.rollout = context.rollout.number
+                task.adopted_at.CopyFrom(context.rollout.started_at)
 
 
 class State:

@@ -28,4 +28,5 @@ def held_back(service: pb.Service, stable: pb.TaskSpec | None = None) -> pb.Serv
     """Returns a copy whose update is paused at its canaries. `stable` sets fields of the stable spec."""
     before = merged(pb.Task(spec=stable), **OUTDATED)
     gate = pb.RolloutGate(spec_version=service.spec_version, stage=pb.ROLLOUT_STAGE_CANARY, stable=before)
-    return merged(service, gate=gate, update_status={"state": pb.UPDATE_STATE_PAUSED})
+    last_good = {"spec": {"task_template": before.spec}}
+    return merged(service, gate=gate, last_good=last_good, update_status={"state": pb.UPDATE_STATE_PAUSED})

@@ -103,7 +103,9 @@ def test_of_a_projects_services_which_start_together_only_databases_wait(program
         for each in services:
             each.spec.labels[STACK_LABEL] = "shop"
             cluster.add(each)
-            revision = pb.ServiceRevision(service_id=each.id, spec=each.spec, deployment={"is_project": True})
+            revision = pb.ServiceRevision(
+                service_id=each.id, number=1, spec=each.spec, deployment={"is_project": True}
+            )
             cluster.view.history.add_revision(revision)
         cluster.run(20)
 

@@ -172,10 +172,9 @@ def test_a_failed_job_is_reported_only_after_its_other_tasks_have_ended() -> Non
     failed.spec.restart_policy.condition = pb.RESTART_CONDITION_NONE
     watched.see(a_job(), failed, a_task(2, pb.TASK_STATE_RUNNING))
     assert not watched.see(after=3)
-    assert not watched.see(a_task(2, pb.TASK_STATE_COMPLETE), after=1)
 
     with pytest.raises(NotConverged, match=r"failed and is not restarted: task: non-zero exit \(3\)"):
-        watched.see(after=1)
+        watched.see(a_task(2, pb.TASK_STATE_COMPLETE), after=1)
 
 
 def test_a_global_job_is_waited_for_on_every_node() -> None:

@@ -10,6 +10,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.client.terminal import EscapingStream
+from swarmlet.rules.rollouts.takeover import with_derived_rollouts
+from tests.builders import NOW
 from tests.unit.cli.fakes import (
     NODE_IDS,
     SERVICE_ID,
@@ -119,7 +121,7 @@ main()
 
 
 def test_losing_the_daemon_during_a_wait_reports_a_lost_connection(daemon: FakeDaemon) -> None:
-    daemon.watch = [seen(service(replicas=1), snapshot=True)]
+    daemon.watch = [seen(with_derived_rollouts(service(replicas=1), 1, 0, NOW), snapshot=True)]
     daemon.ends_in_stream = True
 
     result = daemon.run("--timeout", "300ms", "service", "create", "--name", "web", "nginx")
@@ -293,7 +295,7 @@ def test_a_paused_update_ends_the_command_with_its_reason(daemon: FakeDaemon) ->
     paused = service(version=6)
     paused.update_status.state = pb.UPDATE_STATE_PAUSED
     paused.update_status.message = "update paused due to failure or early termination of task abc"
-    daemon.watch = [seen(paused, snapshot=True)]
+    daemon.watch = [seen(with_derived_rollouts(paused, 2, 1, NOW), snapshot=True)]
 
     result = daemon.run("service", "update", "--image", "nginx:2", "web")
 

@@ -14,7 +14,7 @@ class WatchedSlot:
 
     def __init__(self, skew_seconds: int = 0) -> None:
         self._skew_seconds = skew_seconds
-        self._watched = Watched()
+        self._watched = Watched(wall_clock=1000)
         self._watched.now = START_SECONDS
         self._watched.see(service(replicas=2), task(2, pb.TASK_STATE_PREPARING))
         self._task = pb.Task()
