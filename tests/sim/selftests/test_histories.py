@@ -52,6 +52,14 @@ FAULTS = {
         history_of(CREATE, release("crash")),
         "bad release costs one batch",
     ),
+    mutants.waits_that_read_the_newest_rollout: (
+        history_of(choose("rolls_back"), CREATE, release("crash", by="hand")),
+        "later wait agrees with the command",
+    ),
+    mutants.histories_that_ignore_rollouts: (
+        history_of(CREATE, release("crash")),
+        "history agrees with the command",
+    ),
     mutants.rollbacks_to_the_first_revision: (
         history_of(CREATE, release("ok"), release("ok"), ROLLBACK),
         "rollback reaches its target or is refused",

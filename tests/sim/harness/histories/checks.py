@@ -316,7 +316,10 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     placed = replace(settings, constraints=(*settings.constraints, *held_rules))
     misplaced = sum(not record.after.allows(container.node, placed) for container in old.serving) - drained
     # A container that crashes later has replaced its predecessor in either order.
-    crashes = any(aim.quality in ("crash", "oom", "sick") for aim in record.aims.get(key, [settings]))
+    targets = [*record.aims.get(key, [settings])]
+    if record.after.services[key].state.startswith("rollback"):
+        targets.append(record.after.services[key].settings)
+    crashes = any(target.quality in ("crash", "oom", "sick") for target in targets)
     stops_first = not overlaps or record.exempts(Exempt.PASSES_FOR_GOOD, crashes)
     stops = max(settings.batch(is_rollback=kind) for kind in is_rollback) * (is_updated and stops_first)
     stops += misplaced * (stops_first or settings.has("no_restart"))

@@ -18,6 +18,7 @@ from tests.sim.harness.histories.past import Past
 from tests.sim.harness.histories.records import Record, Service, Snapshot
 from tests.sim.harness.histories.settings import SECRET, VOLUME, Settings
 from tests.sim.harness.operators.operator_base import Operator
+from tests.sim.harness.operators.terminal import Result
 from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.sim.harness.world.cluster_world import ClusterWorld, run_in
 from tests.sim.harness.world.registry import digest
@@ -96,6 +97,10 @@ class HistoryOperator(Operator):
         result = await self._run(*shlex.split(line))
         self.stderr = result.stderr
         return result.status
+
+    async def observe(self, line: str) -> Result:
+        """Runs a command that changes nothing, and is no part of the act."""
+        return await self._run(*shlex.split(line))
 
     async def prepare(self, line: str) -> None:
         """Runs a command that has no reason to fail."""

@@ -30,6 +30,8 @@ class ServicePast:
     """What a rollback to each release restores."""
     stopped_replicas: int = 0
     """What `compose start` brings back."""
+    previous_stopped_replicas: int = 0
+    """The same before the last change. A rollback that undoes a start stops the service again."""
     restored: Settings | None = None
     """Where the last rollback went, unless a deployment has changed the service since."""
 
@@ -127,8 +129,10 @@ class Past:
             elif record.is_rollback and key in record.aims:
                 past.needs = past.needs_by_release.get(service.settings.release, past.needs)
             past.needs_by_release[service.settings.release] = past.needs
-            if service.settings.replicas:
-                past.stopped_replicas = 0
+            if service.settings.replicas and key in record.aims:
+                past.stopped_replicas, past.previous_stopped_replicas = 0, past.stopped_replicas
+            elif record.kind == "rollback" and key in record.aims:
+                past.stopped_replicas = past.stopped_replicas or past.previous_stopped_replicas
 
     def dependencies(self, key: str) -> set[str]:
         return self.services[key].needs

@@ -23,6 +23,7 @@ from swarmlet.manager.dispatcher import liveness
 from swarmlet.node.manager import membership
 from tests.command_modules import COMMAND_MODULES
 from tests.sim.harness.histories.acts import ACTS, BAD_BEGINNINGS
+from tests.sim.harness.histories.agreement import AGREEMENT_CHECKS, agreement
 from tests.sim.harness.histories.checks import AWAITED, CHECKS
 from tests.sim.harness.histories.containers import RecordingEngine, sockets_of
 from tests.sim.harness.histories.exemptions import Exempt
@@ -191,7 +192,9 @@ class HistoryRun(DrawnRun):
     def __init__(self, schedule: Schedule) -> None:
         super().__init__(schedule)
         self.counts.update({f"act {name}": 0 for name in ACTS})
-        self.counts.update({f"check {name}": 0 for name in (*(c.__name__ for c in CHECKS), *NAME_CHECKS)})
+        self.counts.update(
+            {f"check {name}": 0 for name in (*(c.__name__ for c in CHECKS), *NAME_CHECKS, *AGREEMENT_CHECKS)}
+        )
         self.counts.update({f"exemption {exemption.name}": 0 for exemption in Exempt})
 
     def _classes(self) -> tuple[type, type]:
@@ -246,6 +249,8 @@ class HistoryRun(DrawnRun):
             host.engine.has_outage = False
         if not operator.files:
             return
+        async for verdict in agreement(operator):
+            self._judge(*verdict)
         await self._settle()
         for check in (*CHECKS, replicas_are_spread):
             for is_kept, details in check(record):
