@@ -50,7 +50,9 @@ def checked(
     if (rollout := records.open_check(service, now)) is None:
         return current
     rollout.must_serve |= must_serve
-    rollout.is_final_check |= is_final and rollout.cause == pb.ROLLOUT_CAUSE_CHECK
+    if is_final and rollout.cause == pb.ROLLOUT_CAUSE_CHECK:
+        # It excuses and tolerates what the update before it has.
+        rollout.is_final_check, rollout.has_updated = True, last.has_updated
     is_success = last.state in (pb.ROLLOUT_STATE_SUCCEEDED, pb.ROLLOUT_STATE_HELD)
     if not is_success or last.cause == pb.ROLLOUT_CAUSE_AUTOMATIC_ROLLBACK:
         return service

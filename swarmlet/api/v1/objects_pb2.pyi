@@ -3322,7 +3322,7 @@ class Rollout(_message.Message):
     first_spec_version: _builtins.int
     """The spec version of its first tasks, or of those of the rollout that it resumes."""
     has_updated: _builtins.bool
-    """A rolling update or a rollback has begun in it."""
+    """A rolling update or a rollback has begun in it, or in the rollout whose final check it is."""
     adopts_tasks: _builtins.bool
     """It takes over the live tasks from `first_spec_version` on."""
     is_continued: _builtins.bool

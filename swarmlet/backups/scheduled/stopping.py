@@ -18,6 +18,7 @@ from swarmlet.backups.state import editing_status
 from swarmlet.control.agents import TransientError
 from swarmlet.manager.volumes.stopping import stop_users
 from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.rollouts.records import is_running
 from swarmlet.rules.tasks.slot_tasks import reached_running_at
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -41,7 +42,7 @@ def awaits_update(view: Tables, service_id: str, waiting_since: datetime, now: d
     """
     service = view.services.get(service_id) or pb.Service()
     spec, status = service.spec, service.update_status
-    is_due = is_update_due(view, service)
+    is_due = is_running(service) and is_update_due(view, service)
     if is_due or status.state == pb.UPDATE_STATE_UPDATING:
         config = spec.update_config
     elif status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:

@@ -37,6 +37,7 @@ from swarmlet.convergence.results import (
 )
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.data.backup_coverage import inner_volumes
+from swarmlet.rules.rollouts.records import WITHOUT_REVISION, last_update, newest_rollout
 from swarmlet.rules.tasks.task_changes import begins_run
 from swarmlet.rules.tasks.task_errors import format_failures
 
@@ -116,6 +117,11 @@ class PendingService:
         return self.convergence.name
 
     @property
+    def has_waited(self) -> bool:
+        """Whether its rollout had yet to end when the wait began."""
+        return newest_rollout(self.convergence.goal.service).state != pb.ROLLOUT_STATE_SUCCEEDED
+
+    @property
     def has_succeeded(self) -> bool:
         """Whether the service has reached its goal."""
         return self.is_over and self.error is None
@@ -189,19 +195,22 @@ class ServiceWaiter:
 
     def _recheck(self) -> None:
         """Has the leader check the services that succeeded before the last one, and awaits any relapse."""
-        last_ended_at = max((awaited.ended_at for awaited in self.services.values()), default=0)
-        earlier_ids = [
-            service_id
-            for service_id, awaited in self.services.items()
-            if awaited.has_succeeded and awaited.ended_at < last_ended_at and not _has_exceptions(awaited)
-        ]
-        with _aborting(self._see):
-            services = checked_services(self._client, earlier_ids, is_final_check=True)
-        for service in services:
-            convergence = self.services[service.id].convergence
-            is_own = service.spec_version == convergence.goal.service.spec_version
-            if is_own and service.rollouts[-1].number != convergence.rollout.number:
-                self.add(replace(convergence.goal, service=service))
+        if not any(awaited.has_waited for awaited in self.services.values()):
+            return
+        last_ended_at = max(awaited.ended_at for awaited in self.services.values())
+        ids_by_finality: dict[bool, list[str]] = {True: [], False: []}
+        for service_id, awaited in self.services.items():
+            if awaited.has_succeeded and awaited.ended_at < last_ended_at:
+                is_deployed = awaited.has_waited and awaited.convergence.rollout.cause not in WITHOUT_REVISION
+                ids_by_finality[is_deployed].append(service_id)
+        for is_final, service_ids in ids_by_finality.items():
+            with _aborting(self._see):
+                services = checked_services(self._client, service_ids, is_final_check=is_final)
+            for service in services:
+                convergence = self.services[service.id].convergence
+                # A later update is somebody else's.
+                if last_update(service).number <= convergence.rollout.number < service.rollouts[-1].number:
+                    self.add(replace(convergence.goal, service=service))
 
     def _receive_events(self, pause_seconds: float) -> None:
         """Waits briefly for watch events and applies them. After a long silence, checks for a leader."""
@@ -360,12 +369,6 @@ def _aborting(see: str) -> Iterator[None]:
         yield
     except CliError as error:
         raise WaitAborted(f"{error}\nThe change continues in the cluster: see `swarmlet {see}`") from None
-
-
-def _has_exceptions(awaited: PendingService) -> bool:
-    """Whether the rollout has succeeded without some replicas, which a new check would wait for."""
-    rollout = awaited.convergence.rollout
-    return bool(rollout.unplaced or rollout.tolerated)
 
 
 def _last_log_lines(client: Client, task: pb.Task) -> list[str]:

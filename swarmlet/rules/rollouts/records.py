@@ -15,6 +15,7 @@ from swarmlet.rules.services.spec_changes import Change, classify
 
 OPEN: Final = (pb.ROLLOUT_STATE_RUNNING, pb.ROLLOUT_STATE_HELD)
 ROLLBACKS: Final = (pb.ROLLOUT_CAUSE_ROLLBACK, pb.ROLLOUT_CAUSE_AUTOMATIC_ROLLBACK)
+WITHOUT_REVISION: Final = (pb.ROLLOUT_CAUSE_SCALE, pb.ROLLOUT_CAUSE_CHECK)
 REASON_LENGTH_MAX: Final = 2_000
 _NEWEST_KEPT: Final = 4
 _REVISIONS_KEPT: Final = 11
@@ -50,7 +51,8 @@ def first_continued(service: pb.Service) -> int:
 
 def last_update(service: pb.Service) -> pb.Rollout:
     """Returns the newest rollout that has replaced tasks; one with the number 0 if there is none."""
-    return next((rollout for rollout in reversed(service.rollouts) if rollout.has_updated), pb.Rollout())
+    rollouts = (rollout for rollout in reversed(service.rollouts) if not rollout.is_final_check)
+    return next((rollout for rollout in rollouts if rollout.has_updated), pb.Rollout())
 
 
 def mark_of(service: pb.Service) -> pb.RolloutMark:
@@ -208,7 +210,7 @@ def _open_for_change(
     rollout = open_rollout(service, cause, revision, now)
     if revision != previous.revision:
         rollout.from_revision = good_revision
-    if is_continued:
+    if is_continued and previous.cause not in WITHOUT_REVISION:
         rollout.first_revision = first_revision
 
 
@@ -229,11 +231,7 @@ def _record_start(service: pb.Service, now: datetime) -> None:
     """
     rollout = service.rollouts[-1]
     is_open = rollout.state in OPEN
-    if (
-        not is_open
-        or rollout.has_updated
-        or rollout.cause in (pb.ROLLOUT_CAUSE_SCALE, pb.ROLLOUT_CAUSE_CHECK)
-    ):
+    if not is_open or rollout.has_updated or rollout.cause in WITHOUT_REVISION:
         rollout.is_continued |= is_open
         rollout = open_rollout(service, pb.ROLLOUT_CAUSE_UPDATE, rollout.revision, now)
         rollout.adopts_tasks = True

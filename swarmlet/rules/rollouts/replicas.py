@@ -296,8 +296,13 @@ class ReplicaReader:
         return has_recycled and is_restarted and not self.must_complete
 
     def _seconds_to_outlast(self, failed: pb.Task) -> float:
-        """Returns how long the next task must run, if this one has crashed soon after the monitor time."""
+        """Returns how long the next task must run, if this one has crashed soon after the monitor time.
+
+        Only the rollout's own tasks count, since a program that has always exited like that is not its fault.
+        """
         seconds = _lifetime_seconds(failed)
+        if failed.rollout < self._rollout.number and not self._rollout.is_final_check:
+            return 0
         if (
             failed.status.state == pb.TASK_STATE_COMPLETE
             or not self._monitor_seconds <= seconds < CRASH_LOOP_SECONDS

@@ -129,10 +129,12 @@ class Past:
             elif record.is_rollback and key in record.aims:
                 past.needs = past.needs_by_release.get(service.settings.release, past.needs)
             past.needs_by_release[service.settings.release] = past.needs
-            if service.settings.replicas and key in record.aims:
-                past.stopped_replicas, past.previous_stopped_replicas = 0, past.stopped_replicas
-            elif record.kind == "rollback" and key in record.aims:
-                past.stopped_replicas = past.stopped_replicas or past.previous_stopped_replicas
+            restored_replicas = past.previous_stopped_replicas * (record.kind == "rollback")
+            if key in record.aims:
+                past.previous_stopped_replicas = past.stopped_replicas
+                past.stopped_replicas = past.stopped_replicas or restored_replicas
+            if service.settings.replicas:
+                past.stopped_replicas = 0
 
     def dependencies(self, key: str) -> set[str]:
         return self.services[key].needs

@@ -8,6 +8,8 @@ import yaml
 from tests.simulated import Behaviour
 
 AFTER_MIGRATION = {"migrate": {"condition": "service_completed_successfully"}}
+SLOW = {"replicas": 3, "update_config": {"delay": "15s"}}
+"""The `deploy` of a service whose update outlasts the others."""
 ROLLBACKS = ({"command": "compose -p shop rollback"}, {"command": "service rollback shop_web"})
 
 
@@ -48,6 +50,11 @@ def behave(operator, choose):
     """Lets new tasks behave as `choose` says, or as their image does if it returns None."""
     for engine in engines(operator):
         engine.behaviour = lambda task, engine=engine: choose(task) or engine._behaviour_of_image(task)
+
+
+def crash(operator, seconds, image="bad:1"):
+    crashing = Behaviour(run_seconds=seconds, exit_code=1)
+    behave(operator, lambda task: crashing if task.spec.container_spec.image.startswith(image) else None)
 
 
 def stored(operator, name):

@@ -6,17 +6,22 @@ from datetime import timedelta
 from swarmlet.api import pb
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
-from tests.sim.stories.compose.releases import behave, compose, images, outcomes, run, service, stored, up
+from tests.sim.stories.compose.releases import (
+    SLOW,
+    behave,
+    compose,
+    crash,
+    images,
+    outcomes,
+    run,
+    service,
+    stored,
+    up,
+)
 from tests.simulated import Behaviour
 
 CREATE = "service create --no-resolve-image --name web"
 UPDATE = "service update --no-resolve-image"
-SLOW = {"replicas": 3, "update_config": {"delay": "15s"}}
-
-
-def crash(operator, seconds, image="bad:1"):
-    crashing = Behaviour(run_seconds=seconds, exit_code=1)
-    behave(operator, lambda task: crashing if task.spec.container_spec.image.startswith(image) else None)
 
 
 async def seconds_of(operator, command):
