@@ -151,7 +151,7 @@ function settings(value, path = []) {
 export async function rollBack(service) {
   const problem = problemOf(service.id);
   // After scaling, the previous spec has the failing release too.
-  if (service.lastUpdate.undoTo && problem?.facts?.undo) return undoRelease(service);
+  if (problem?.facts?.undo && service.lastUpdate.undoTo) return undoRelease(service);
   const found = await ask(`/api/inspect/service/${service.id}`).catch((error) => tell(error.message, true));
   if (!found) return;
   // A rollback keeps the backup settings.

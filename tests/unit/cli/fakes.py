@@ -23,6 +23,7 @@ from swarmlet.api.v1.control_pb2_grpc import (
 )
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER
 from swarmlet.cli.root import cli
+from swarmlet.rules.rollouts.takeover import with_derived_rollouts
 from swarmlet.transport.ttrpc.server import Server
 
 SERVICE_ID = "svc0000000000000000000000"
@@ -391,6 +392,15 @@ def service(name: str = "web", *, replicas: int = 3, version: int = 5, image: st
     built.spec.mode.replicated.replicas = replicas
     built.spec.task_template.container_spec.image = image
     return built
+
+
+def in_rollout(
+    built: pb.Service, state: pb.RolloutState.ValueType = pb.ROLLOUT_STATE_SUCCEEDED
+) -> pb.Service:
+    """Returns a copy of the service with one rollout, to which the leader has given this state."""
+    recorded = with_derived_rollouts(built, 1, 0, datetime.now(UTC))
+    recorded.rollouts[-1].state = state
+    return recorded
 
 
 def task(

@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 
 from swarmlet.cli.framework.command import Group
 from swarmlet.cli.root import cli
-from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, node, seen, service, task
+from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, in_rollout, node, seen, service, task
 
 HEAVY = ("grpc", "google.protobuf", "rich", "cryptography", "asyncio", "docker", "aiohttp")
 
@@ -324,7 +324,7 @@ def test_a_closed_output_pipe_is_no_error(daemon: FakeDaemon) -> None:
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
 @pytest.mark.parametrize("words", ["service ls", "service create nginx"])
 def test_a_command_works_with_closed_standard_streams(daemon: FakeDaemon, words: str, closed: str) -> None:
-    daemon.watch = [seen(service(replicas=0), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=0)), snapshot=True)]
     command = f"'{sys.executable}' -m swarmlet {words} {closed}"
     environment = {**os.environ, "SWARMLET_HOST": f"unix://{daemon.socket}"}
 

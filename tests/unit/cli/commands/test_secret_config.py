@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.api import pb
 from tests.builders import a_config, a_secret
-from tests.unit.cli.fakes import PAYLOAD_ID, SERVICE_ID, FakeDaemon, lines, seen, service, task
+from tests.unit.cli.fakes import PAYLOAD_ID, SERVICE_ID, FakeDaemon, in_rollout, lines, seen, service, task
 
 KINDS = ("secret", "config")
 
@@ -169,7 +169,7 @@ def test_update_sends_the_new_data_with_the_existing_fields_and_waits(daemon: Fa
     secret.version.index = config.version.index = 7
     daemon.secrets, daemon.configs = [secret], [config]
     web = daemon.services[SERVICE_ID] = service(replicas=1, version=9)
-    daemon.watch = [seen(web, task(1), snapshot=True)]
+    daemon.watch = [seen(in_rollout(web), task(1), snapshot=True)]
 
     result = daemon.run(kind, "update", "key", "-", input=b"new")
 

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.cli.wait import published_ports
-from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, seen, service, task
+from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, in_rollout, seen, service, task
 
 pytestmark = pytest.mark.integration
 
@@ -14,14 +14,16 @@ def running(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(published_ports, "PUBLISHED_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr(published_ports, "LISTENING_TIMEOUT_SECONDS", 0.1)
     daemon.nodes = [pb.Node(id=NODE_IDS[0], description=pb.NodeDescription(hostname="alpha"))]
-    daemon.watch = [seen(service(replicas=1), task(1), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=1)), task(1), snapshot=True)]
 
 
 def create(daemon: FakeDaemon, *findings: pb.NetworkFinding, no_port_check: bool = True) -> tuple[int, str]:
     published = service(replicas=1)
     published.spec.no_port_check = no_port_check
     published.endpoint.ports.add(target_port=80, published_port=8080)
-    daemon.watch = [seen(published, task(1), snapshot=True)]
+    running = task(1)
+    running.running_since.CopyFrom(running.created_at)
+    daemon.watch = [seen(in_rollout(published), running, snapshot=True)]
     daemon.diagnosis = [pb.DiagnoseNetworksResponse(diagnosis=pb.NetworkDiagnosis(findings=findings))]
     result = daemon.run("service", "create", "-q", "--name", "web", "-p", "8080:80", "nginx")
     (*_, requested) = daemon.asked(pb.DiagnoseNetworksRequest)

@@ -10,12 +10,11 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.client.terminal import EscapingStream
-from swarmlet.rules.rollouts.takeover import with_derived_rollouts
-from tests.builders import NOW
 from tests.unit.cli.fakes import (
     NODE_IDS,
     SERVICE_ID,
     FakeDaemon,
+    in_rollout,
     lines,
     node,
     seen,
@@ -40,10 +39,11 @@ def test_create_prints_the_id_and_the_progress_until_convergence(daemon: FakeDae
     created = service()
     starting = tasks_in(pb.TASK_STATE_STARTING, (1, 2, 3))
     daemon.watch = [
-        seen(created, snapshot=True),
+        seen(in_rollout(created, pb.ROLLOUT_STATE_RUNNING), snapshot=True),
         seen(*starting),
         seen(task(1)),
         seen(task(2), task(3)),
+        seen(in_rollout(created)),
     ]
 
     result = daemon.run("service", "create", "--name", "web", "--replicas", "3", "nginx:1")
@@ -61,7 +61,7 @@ def test_create_prints_the_id_and_the_progress_until_convergence(daemon: FakeDae
 
 @pytest.mark.integration
 def test_interrupting_the_wait_does_not_cancel_the_operation(daemon: FakeDaemon) -> None:
-    daemon.watch = [seen(service(replicas=1), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=1), pb.ROLLOUT_STATE_RUNNING), snapshot=True)]
     # A shell that starts the tests in the background has them ignore interrupts.
     interruptible = ["env", "--default-signal=INT", sys.executable, "-m", "swarmlet"]
     command = [*interruptible, "-H", str(daemon.socket), "service", "create", "nginx"]
@@ -121,7 +121,7 @@ main()
 
 
 def test_losing_the_daemon_during_a_wait_reports_a_lost_connection(daemon: FakeDaemon) -> None:
-    daemon.watch = [seen(with_derived_rollouts(service(replicas=1), 1, 0, NOW), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=1), pb.ROLLOUT_STATE_RUNNING), snapshot=True)]
     daemon.ends_in_stream = True
 
     result = daemon.run("--timeout", "300ms", "service", "create", "--name", "web", "nginx")
@@ -139,7 +139,7 @@ def test_a_wait_fails_if_the_manager_has_no_leader(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmlet.cli.wait.services.SILENCE_SECONDS", 0.0)
-    daemon.watch = [seen(service(replicas=1), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=1), pb.ROLLOUT_STATE_RUNNING), snapshot=True)]
     daemon.fail("ReadIndex", *[(grpc.StatusCode.UNAVAILABLE, "the swarm has no leader")] * 1000)
 
     result = daemon.run("--timeout", "300ms", "service", "create", "--name", "web", "nginx")
@@ -153,7 +153,7 @@ def test_a_wait_fails_if_the_manager_has_no_leader(
 @pytest.mark.integration
 @pytest.mark.parametrize(("flag", "waits"), [("-d=false", 1), ("-d=true", 0), ("-qd=true", 0), ("-qd=0", 1)])
 def test_short_boolean_flags_accept_a_value(daemon: FakeDaemon, flag: str, waits: int) -> None:
-    daemon.watch = [seen(service(replicas=0), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=0)), snapshot=True)]
 
     assert daemon.run("service", "create", flag, "nginx").exit_code == 0
 
@@ -169,7 +169,7 @@ def test_detached_create_only_prints_the_id(daemon: FakeDaemon) -> None:
 
 @pytest.mark.integration
 def test_quiet_create_waits_without_printing_progress(daemon: FakeDaemon) -> None:
-    daemon.watch = [seen(service(replicas=1), task(1), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=1)), task(1), snapshot=True)]
 
     result = daemon.run("service", "create", "-q", "nginx")
 
@@ -223,8 +223,14 @@ def test_an_update_is_retried_after_a_version_conflict(daemon: FakeDaemon) -> No
 @pytest.mark.integration
 def test_scale_ignores_watch_events_from_before_its_own_change(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service(replicas=1, version=5)
-    stale = seen(service(replicas=1, version=5), task(1), snapshot=True)
-    daemon.watch = [stale, seen(service(replicas=2, version=6)), seen(task(2))]
+    scaled = service(replicas=2, version=6)
+    stale = seen(in_rollout(service(replicas=1, version=5)), task(1), snapshot=True)
+    daemon.watch = [
+        stale,
+        seen(in_rollout(scaled, pb.ROLLOUT_STATE_RUNNING)),
+        seen(task(2)),
+        seen(in_rollout(scaled)),
+    ]
 
     result = daemon.run("service", "scale", "web=2")
 
@@ -295,7 +301,7 @@ def test_a_paused_update_ends_the_command_with_its_reason(daemon: FakeDaemon) ->
     paused = service(version=6)
     paused.update_status.state = pb.UPDATE_STATE_PAUSED
     paused.update_status.message = "update paused due to failure or early termination of task abc"
-    daemon.watch = [seen(with_derived_rollouts(paused, 2, 1, NOW), snapshot=True)]
+    daemon.watch = [seen(in_rollout(paused, pb.ROLLOUT_STATE_PAUSED), snapshot=True)]
 
     result = daemon.run("service", "update", "--image", "nginx:2", "web")
 
@@ -534,7 +540,7 @@ def test_pretty_inspect_is_laid_out_as_dockers(daemon: FakeDaemon) -> None:
 @pytest.mark.parametrize("words", [("service", "rollback"), ("service", "update", "--rollback")])
 def test_rollback_honours_detach_and_quiet(daemon: FakeDaemon, words: tuple[str, ...]) -> None:
     daemon.services[SERVICE_ID] = service(replicas=1)
-    daemon.watch = [seen(service(replicas=1, version=9), task(1), snapshot=True)]
+    daemon.watch = [seen(in_rollout(service(replicas=1, version=9)), task(1), snapshot=True)]
 
     detached = daemon.run(*words, "--detach", "web")
     waits_before = len(daemon.asked(pb.WatchRequest))
