@@ -19,7 +19,7 @@ from swarmlet.api.taskstate import (
     is_terminal,
     ready_since,
 )
-from swarmlet.manager.orchestrator.actions import Wait, wait_for
+from swarmlet.manager.orchestrator.actions import Wait, carry_out, wait_for
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.stand_ins import absent_tasks
 from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
@@ -27,7 +27,7 @@ from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit, patch
 from swarmlet.placement.overlap import STAND_IN_DELAY
 from swarmlet.rules.rollouts.outcome import judged_rollout
 from swarmlet.rules.rollouts.records import OPEN, first_continued
-from swarmlet.rules.rollouts.replicas import ROLLING, Replicas
+from swarmlet.rules.rollouts.replicas import ROLLING
 from swarmlet.rules.services.readiness import is_overdue
 from swarmlet.rules.tasks.restart_policy import crash_times
 from swarmlet.rules.tasks.slot_tasks import ended_by_itself, reached_running_at, waits_for_node
@@ -133,7 +133,8 @@ def plan_outcome(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     if rollout.state != pb.ROLLOUT_STATE_RUNNING or service.update_status.state in ROLLING:
         return
     tasks = context.view.tasks.find("service", service.id)
-    if schedule_of(service.spec.mode) is None and _is_only_starting(tasks):
+    if wait := _plain_wait(context, tasks):
+        carry_out([wait], plan)
         return
     reader = replica_reader(context.view, service, tasks, context.now)
     yield from reader.steps()
@@ -145,33 +146,49 @@ def plan_outcome(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         plan.requeue_at(context.now + _PORT_POLL)
     if judged == rollout:
         return
+    settled_tasks = (slot.task for slot in replicas.slots.values() if slot.is_settled)
     if judged.state not in OPEN and plan.edits:
         # The tasks that were judged are about to change.
         plan.requeue_at(context.now)
-    elif judged.state == pb.ROLLOUT_STATE_SUCCEEDED and (wait := _wait_for_evidence(context, replicas)):
-        plan.requeue_at(wait.until or context.now)
+    elif judged.state == pb.ROLLOUT_STATE_SUCCEEDED and (wait := _wait_for_evidence(context, settled_tasks)):
+        carry_out([wait], plan)
     else:
         plan.edits.append(_store_outcome(context, judged))
 
 
-def _is_only_starting(tasks: list[pb.Task]) -> bool:
-    """Whether a task is on its way and none has an error, so that judging thousands of slots is of no use."""
-    is_starting = any(is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING for task in tasks)
-    return is_starting and not any(task.status.err or is_terminal(task.status.state) for task in tasks)
+def _plain_wait(context: PlanContext, tasks: list[pb.Task]) -> Wait | None:
+    """Returns what tasks wait for if none has ended or has an error; None if the slots have to be read.
+
+    That spares a large new service the reading of all slots at each change.
+    """
+    is_plain = not context.rollout.has_updated and schedule_of(context.service.spec.mode) is None
+    if not is_plain or any(task.status.err or is_terminal(task.status.state) for task in tasks):
+        return None
+    desired = [context.clock.task(task) for task in tasks if is_desired(task)]
+    if not all(map(is_running, desired)):
+        return Wait()
+    newest = max((task for task in desired if not task.verdict), key=_start_ns, default=pb.Task())
+    wait = wait_for("", time_of(newest.running_since), context.monitor, context.now)
+    return wait or _wait_for_evidence(context, desired)
 
 
-def _wait_for_evidence(context: PlanContext, replicas: Replicas) -> Wait | None:
+def _wait_for_evidence(context: PlanContext, tasks: Iterable[pb.Task]) -> Wait | None:
     """Returns the wait for a node to show that the rollout's task there has outlasted the monitor time."""
-    tasks = (slot.task for slot in replicas.slots.values() if slot.is_settled)
     first_number = first_continued(context.service)
     unproven = (
         task for task in tasks if is_running(task) and task.rollout >= first_number and not task.verdict
     )
+    newest_by_node = {task.node_id: task for task in sorted(unproven, key=_start_ns)}
     # All nodes are asked at once.
     waits = [
-        context.wait_for_report(task, time_of(task.running_since) + context.monitor) for task in unproven
+        context.wait_for_report(task, time_of(task.running_since) + context.monitor)
+        for task in newest_by_node.values()
     ]
     return next(filter(None, waits), None)
+
+
+def _start_ns(task: pb.Task) -> int:
+    return task.running_since.ToNanoseconds()
 
 
 @edit

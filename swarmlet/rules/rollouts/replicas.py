@@ -254,12 +254,12 @@ class ReplicaReader:
         slot = Slot(name_of(service, task, self._nodes.get), task, slot_tasks.phase, hostname)
         failures = sorted(slot_tasks.failures, key=slot_order)
         failures = [failed for failed in failures if failed.id not in slot_tasks.overcome]
-        slot.is_between_runs = is_between_runs(slot_tasks, monitor_seconds)
+        slot.is_between_runs = bool(slot_tasks.failures) and is_between_runs(slot_tasks, monitor_seconds)
         if is_running(task):
             slot.running_seconds = self._running_seconds(task)
             if task.verdict != pb.VERDICT_HEALTHY:
                 slot.left_seconds = max(0.0, monitor_seconds - slot.running_seconds)
-            lifetimes = early_exits(slot_tasks.tasks, monitor_seconds)
+            lifetimes = early_exits(slot_tasks.tasks, monitor_seconds) if slot_tasks.failures else []
             slot.is_looping = len(lifetimes) > 1 and slot.running_seconds < max(lifetimes) + monitor_seconds
         slot.is_serving = is_running_healthy(task) and not is_port_awaited(
             service, task, slot.running_seconds
