@@ -88,8 +88,8 @@ class PortWaiter:
     def _await_router(self, client: Client, service: pb.Service) -> None:
         """Waits for the router, which the first route creates.
 
-        Its failure on some node is only a warning, as that is not the service's fault. But where a program
-        has one of its ports, the route's clients reach that program: that raises CliError.
+        Its failure on some node is not the service's fault, so `show_urls` only warns of it. But where a
+        program has one of its ports, the route's clients reach that program: that raises CliError.
         """
         began = time.monotonic()
         while True:
@@ -102,7 +102,6 @@ class PortWaiter:
                 break
             self.missing = response.warnings[0]
             time.sleep(2 * RETRY_SECONDS)
-        self.warnings = [*self.warnings, *(f"Warning: {text}" for text in response.warnings)]
         deadline = time.monotonic() + CERTIFICATE_TIMEOUT_SECONDS
         while time.monotonic() < deadline and (hosts := _awaited_hosts(response, service.id)):
             self.missing = f"waiting for the certificate of {hosts[0]}"

@@ -13,9 +13,15 @@ from swarmlet.rules.routes.spec import route_name
 
 
 def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> None:
-    """Prints a line for each route of the services. With `quiet`, only warns of routes that are not ready."""
-    routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if service_ids else ()
-    for route in (status for status in routes if status.service_id in service_ids):
+    """Prints a line for each route of the services, and the routers' warnings. `quiet` leaves only warnings.
+
+    Call it after the command's last change: until then, a route may still be moving between two services.
+    """
+    if not service_ids:
+        return
+    response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
+    attention.warn(f"Warning: {text}" for text in response.warnings)
+    for route in (status for status in response.routes if status.service_id in service_ids):
         url, lacking = f"https://{route_name(route.route)}", "; ".join(_route_problems(route))
         if lacking:
             attention.warn([f"Warning: {url} is not ready: {lacking}"])

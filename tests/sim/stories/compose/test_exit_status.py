@@ -106,6 +106,19 @@ async def test_a_route_keeps_its_service_if_the_new_one_crashes_within_the_monit
     assert images(operator, "shop_web") == ["ok:1"] * 2
 
 
+@story(with_routes)
+async def test_a_finished_swap_of_two_routes_warns_of_no_move(operator):
+    def routed(host):
+        return service("ok:1", **{"x-swarmlet": {"routes": [f"{host}.invalid:8000"]}})
+
+    await up(operator, "--pull never", blue=routed("live"), green=routed("next"))
+
+    output = await up(operator, "--pull never", blue=routed("next"), green=routed("live"))
+
+    assert "https://live.invalid" in output
+    assert "is moving" not in output
+
+
 @story(on_workers)
 async def test_a_retried_deployment_fails_while_its_published_port_does_not_answer(operator):
     web, fault = service("ok:1", ports=["8080:80"]), "w0: port 8080 is in use on the host by nginx"
