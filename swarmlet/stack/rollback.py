@@ -237,16 +237,30 @@ async def dismiss_failures(cluster: Cluster, plan: DeploymentPlan) -> None:
 
 
 def _is_updated_database(history: ServiceHistory, number: int, tasks: Sequence[pb.Task]) -> bool:
-    """Whether the service is a database that has taken over with a later revision than `number`.
+    """Whether the service is a database whose files the server of revision `number` may no longer open.
 
-    A server that is still starting counts too, since it may be converting the files.
+    That takes a new server that has started without a failure, and may be converting them.
     """
     service = history.service
-    is_in_effect = any(revision.number > number for revision in history.deployments)
+    earlier = next((revision for revision in history.revisions if revision.number == number), None)
     new_tasks = tasks_of(service, service.spec, tasks)
+    if earlier is not None and not _may_convert_files(earlier.spec, service.spec, new_tasks):
+        return False
+    is_in_effect = any(revision.number > number for revision in history.deployments)
     started_slots = {slot_of(task) for task in new_tasks if task.status.state >= pb.TASK_STATE_STARTING}
     working_slots = started_slots - set(map(slot_of, filter(has_failed, new_tasks)))
     return is_known_database(service.spec) and is_in_effect and (is_verified(service) or bool(working_slots))
+
+
+def _may_convert_files(before: pb.ServiceSpec, after: pb.ServiceSpec, new_tasks: Iterable[pb.Task]) -> bool:
+    """Whether the service has files that outlive its tasks, and the change brings another image or mount."""
+    old, new = before.task_template.container_spec, after.task_template.container_spec
+    old_mounts, new_mounts = (
+        [mount for mount in container.mounts if mount.source and not mount.read_only]
+        for container in (old, new)
+    )
+    has_files = bool(new_mounts) or any(task.unnamed_volumes for task in new_tasks)
+    return has_files and (old.image, old_mounts) != (new.image, new_mounts)
 
 
 def _taken_ports(added: Iterable[pb.ServiceSpec], specs: Iterable[pb.ServiceSpec]) -> Iterator[str]:

@@ -15,6 +15,7 @@ from tests.simulated import Behaviour
 UNDO = "--rollback-on-failure"
 CRASH = Behaviour(start_seconds=1.0, run_seconds=1.0, exit_code=1)
 ACTIONS = ({"action": "pause"}, {"action": "rollback"})
+ON_W0 = {"deploy": {"placement": {"constraints": ["node.hostname==w0"]}}}
 TOOLS = ({"tool": "stack"}, {"tool": "compose"})
 
 
@@ -28,10 +29,11 @@ def release(operator, version, *, bad="", action="pause", replicas=2, db="redis:
         },
         "worker": {"image": image},
         "cron": {"image": image, "deploy": {"mode": "replicated-job"}, "x-swarmlet": {"cron": "0 3 * * *"}},
-        "db": {"image": db, "deploy": {"placement": {"constraints": ["node.hostname==w0"]}}},
+        "db": {"image": db, **ON_W0, "volumes": ["data:/data"]},
         **more,
     }
-    (path := operator._directory / "compose.yaml").write_text(yaml.safe_dump({"services": services}))
+    content = {"services": services, "volumes": {"data": {}, "other": {}}}
+    (path := operator._directory / "compose.yaml").write_text(yaml.safe_dump(content))
 
     def choose(task):
         if (task.service_name, task.spec.container_spec.image) == (f"shop_{bad}", image):
@@ -93,6 +95,38 @@ async def test_a_failed_deployment_is_undone_except_for_its_updated_database(ope
     assert (await history(operator))[-1][:2] == (1, "failed, partly rolled back")
     await run(operator, result["NotUndone"][0].split('"')[1].removeprefix("swarmlet "))
     assert images(operator, "shop_db") == ["redis:1"]
+
+
+@story(
+    on_workers,
+    {"image": "redis:1", "volumes": [], "stays": False},
+    {"image": "redis:2", "volumes": [], "stays": False},
+    {"image": "redis:1", "volumes": ["other:/data"], "stays": False},
+    {"image": "redis:2", "volumes": ["other:/data"], "stays": True},
+)
+async def test_a_database_goes_back_with_its_callers_unless_a_new_image_has_opened_its_files(operator):
+    def cache(image, password):
+        return {"image": image, "environment": [password], "volumes": operator.case["volumes"], **ON_W0}
+
+    await run(operator, release(operator, 1, cache=cache("redis:1", "PASSWORD=old")))
+    line = release(operator, 2, bad="worker", cache=cache(operator.case["image"], "PASSWORD=new"))
+
+    result = await report(operator, f"{line} {UNDO}", 1)
+
+    environment = stored(operator, "shop_cache").spec.task_template.container_spec.env
+    assert environment == ["PASSWORD=new" if operator.case["stays"] else "PASSWORD=old"]
+    assert len(result["NotUndone"]) == operator.case["stays"]
+
+
+@story(on_workers)
+async def test_a_database_that_has_got_a_volume_keeps_it_and_the_others_go_back(operator):
+    await run(operator, release(operator, 1, cache={"image": "redis:1"}))
+    line = release(operator, 2, bad="worker", cache={"image": "redis:1", "volumes": ["other:/data"]})
+
+    await run(operator, f"{line} {UNDO}", 1)
+
+    assert specified(operator) == ["ok:1", "ok:1", "ok:1", "redis:1"]
+    assert stored(operator, "shop_cache").spec.task_template.container_spec.mounts
 
 
 @story(on_workers)
