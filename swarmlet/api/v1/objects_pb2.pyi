@@ -2522,6 +2522,7 @@ class UpdateStatus(_message.Message):
     FAILED_BEFORE_START_FIELD_NUMBER: _builtins.int
     FAILED_PORT_CHECK_FIELD_NUMBER: _builtins.int
     FAILED_BY_COMPLETING_FIELD_NUMBER: _builtins.int
+    FAILED_BY_BUDGET_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     STALLED_NS_FIELD_NUMBER: _builtins.int
@@ -2543,6 +2544,8 @@ class UpdateStatus(_message.Message):
     """Likewise: the failed task kept running, and was not ready in time."""
     failed_by_completing: _builtins.bool
     """Likewise: the failed task exited with 0, which may be what it is meant to do."""
+    failed_by_budget: _builtins.bool
+    """Likewise: it stalled while its disruption budget kept a task running."""
     stalled_ns: _builtins.int
     """How long it has been stalled since it last made progress, without the present wait."""
     @_builtins.property
@@ -2578,13 +2581,14 @@ class UpdateStatus(_message.Message):
         failed_before_start: _builtins.bool = ...,
         failed_port_check: _builtins.bool = ...,
         failed_by_completing: _builtins.bool = ...,
+        failed_by_budget: _builtins.bool = ...,
         failed_at: _timestamp_pb2.Timestamp | None = ...,
         wait: Global___UpdateWait | None = ...,
         stalled_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_at", b"failed_at", "started_at", b"started_at", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_at", b"failed_at", "failed_before_start", b"failed_before_start", "failed_by_completing", b"failed_by_completing", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "stalled_ns", b"stalled_ns", "started_at", b"started_at", "state", b"state", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_at", b"failed_at", "failed_before_start", b"failed_before_start", "failed_by_budget", b"failed_by_budget", "failed_by_completing", b"failed_by_completing", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "stalled_ns", b"stalled_ns", "started_at", b"started_at", "state", b"state", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5050,7 +5054,12 @@ class PushedImageSpec(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     VARIANTS_FIELD_NUMBER: _builtins.int
     LOCAL_NAMES_FIELD_NUMBER: _builtins.int
+    SOURCE_DIGEST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    source_digest: _builtins.str
+    """Identifies the images of the user's engine, and the platforms, from which a build pushed it last. A build
+    with the same digest needs no export.
+    """
     @_builtins.property
     def variants(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageVariant]: ...
     @_builtins.property
@@ -5063,10 +5072,11 @@ class PushedImageSpec(_message.Message):
         name: _builtins.str = ...,
         variants: _abc.Iterable[Global___ImageVariant] | None = ...,
         local_names: _abc.Iterable[_builtins.str] | None = ...,
+        source_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_names", b"local_names", "name", b"name", "variants", b"variants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_names", b"local_names", "name", b"name", "source_digest", b"source_digest", "variants", b"variants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

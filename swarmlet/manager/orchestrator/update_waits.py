@@ -79,7 +79,8 @@ def wait_actions(context: PlanContext, actions: Sequence[Action], has_slot_acted
         if reports := list(filter(None, map(context.wait_for_report, tasks))):
             return [*reports]
         message = f"{context.service.spec.name}: no progress for 10 minutes. {waits[0].reason.rstrip('.')}"
-        return [send(context, updates.TaskFailed(message))]
+        awaits_budget = any(wait.budget for wait in waits)
+        return [send(context, updates.TaskFailed(message, awaits_budget=awaits_budget))]
     if (stored.reasons, stored.is_stall) != (status.wait.reasons, status.wait.is_stall):
         return [send(context, updates.Waiting(stored if lasting else None, stalled_for)), *timers]
     return [*timers, Wait(until=context.now + STALL_MAX - stalled_for)] if status.wait.is_stall else timers

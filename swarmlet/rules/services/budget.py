@@ -21,6 +21,12 @@ def allows_no_stop(spec: pb.ServiceSpec) -> bool:
     return spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable
 
 
+def raises_budget(before: pb.ServiceSpec, after: pb.ServiceSpec) -> bool:
+    """Whether the change lets more replicas be missing, or removes the budget."""
+    is_higher = after.disruption_budget.max_unavailable > before.disruption_budget.max_unavailable
+    return before.HasField("disruption_budget") and (is_higher or not after.HasField("disruption_budget"))
+
+
 def describe_wait(wait: pb.BudgetWait) -> str:
     """Returns a message that says why a disruption budget delays a change, and how to continue anyway."""
     return f"{wait.reason}. To go on anyway: {wait.remedy}"

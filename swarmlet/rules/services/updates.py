@@ -24,6 +24,7 @@ from swarmlet.api.updatestate import (
     UPDATING,
     is_rolling_back,
 )
+from swarmlet.rules.services.budget import raises_budget
 from swarmlet.rules.services.revision import is_held_back, leaves_ingress, note_new_data, revision_digest
 from swarmlet.rules.services.spec_changes import Change, carry_over, classify
 
@@ -121,6 +122,8 @@ class TaskFailed:
     """Whether the task keeps running, and was not ready in time."""
     is_done: bool = False
     """Whether the task has exited with 0, and may be meant to."""
+    awaits_budget: bool = False
+    """Whether the update has stalled while the disruption budget kept a task running."""
 
 
 @dataclass(frozen=True)
@@ -256,6 +259,7 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     accepts_failure = _continues(spec, state) and not _continues(service.spec, state)
     # A release that crashes stays paused: resumed like this, it would replace every good task.
     accepts_failure &= service.update_status.failed_by_completing
+    has_more_budget = raises_budget(service.spec, spec)
     if spec == service.spec:
         if state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             # Scripts would mistake this state for the result of the deployment that has just succeeded.
@@ -270,6 +274,7 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
         service.ClearField("update_status")
     may_fix_failure = change is Change.PLACEMENT and service.update_status.failed_before_start
     may_fix_failure |= spec.no_port_check and service.update_status.failed_port_check
+    may_fix_failure |= has_more_budget and service.update_status.failed_by_budget
     if state in PAUSED and (change is Change.NONE or may_fix_failure or accepts_failure):
         _resume(service, now)
 
@@ -414,6 +419,7 @@ def _fail(service: pb.Service, failure: TaskFailed, now: datetime) -> None:
     status.failed_before_start = failure.has_no_node or failure.is_rejected
     status.failed_port_check = failure.is_overdue
     status.failed_by_completing = failure.is_done
+    status.failed_by_budget = failure.awaits_budget
     if is_rolling_back(service):
         _set_state(service, pb.UPDATE_STATE_ROLLBACK_PAUSED, message)
         return

@@ -1,5 +1,6 @@
 """An update stores what it waits for, and pauses only if that might never end."""
 
+from copy import deepcopy
 from datetime import timedelta
 from unittest import mock
 
@@ -220,6 +221,45 @@ def test_a_budget_of_0_that_no_successor_can_meet_pauses_the_update():
 
         assert "no replica may be missing" in reasons(cluster)
         assert cluster.images() == ["image:1"]
+
+
+@pytest.mark.parametrize("limit", [1, None], ids=["raised", "removed"])
+def test_a_larger_budget_resumes_the_update_that_the_budget_has_stalled(limit):
+    service = a_web(1, **START_FIRST)
+    service.spec.disruption_budget.max_unavailable = 0
+    service.spec.endpoint_spec.ports.add(target_port=80, published_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
+    with settled(service, nodes=1) as cluster:
+        cluster.update_service(image="image:2")
+        cluster.run(620, until=is_paused(cluster))
+
+        set_budget(cluster, limit)
+
+        cluster.run(60, until=is_completed(cluster))
+        assert cluster.images() == ["image:2"]
+
+
+def test_a_larger_budget_resumes_no_update_whose_release_has_crashed():
+    service = a_web(3, parallelism=1)
+    service.spec.disruption_budget.max_unavailable = 1
+    with settled(service) as cluster:
+        cluster.update_service(image="crash:1")
+        cluster.run(120, until=is_paused(cluster))
+
+        set_budget(cluster, 2)
+
+        assert update_state(cluster) == pb.UPDATE_STATE_PAUSED
+
+
+def set_budget(cluster, limit):
+    def submit(tx):
+        service = tx.get(pb.Service, cluster.service().id)
+        spec = deepcopy(service.spec)
+        spec.ClearField("disruption_budget")
+        if limit is not None:
+            spec.disruption_budget.max_unavailable = limit
+        tx.update(after_event(tx.view, service, updates.SpecSubmitted(spec), cluster.now))
+
+    cluster.commit(submit)
 
 
 def test_quick_steps_of_an_update_store_no_wait():
