@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any
@@ -16,10 +16,9 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
-from swarmlet.cli.images.archive import Variant
-from swarmlet.cli.images.push import node_platforms, push, run_docker, saved_image, spec_of, usable_variants
+from swarmlet.cli.images.exports import LocalImage, Sources, push_builds
+from swarmlet.cli.images.push import node_platforms, run_docker
 from swarmlet.cli.images.resolve import pinned_push
-from swarmlet.cli.output.screen import display_for
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.compose import IMAGE_LABEL
@@ -39,28 +38,23 @@ def build_images(client: Client, stack: Stack, flags: Mapping[str, Any]) -> set[
     platforms = node_platforms(client)
     images = {key: with_tag(stack.images[key]) for key in stack.builds}
     own_platform = _docker_output("version", "--format={{.Server.Os}}/{{.Server.Arch}}").strip()
-    built: dict[str, list[Variant]] = {}
-    with ExitStack() as files:
-        for key in _build_order(stack.builds):
-            image = images[key]
-            if image in built:
-                continue
-            if flags.get("no_build"):
-                built[image] = _local_variants(image, platforms, files)
-                continue
-            built[image] = []
-            build = _with_images(key, stack)
-            for platform in _platforms_of(key, build, platforms):
-                is_foreign = _without_variant(platform) != (own_platform or _without_variant(platform))
-                tag = _foreign_tag(image, platform) if is_foreign else image
-                section = _for_foreign_platform(key, build, stack, platform) if is_foreign else build
-                _build(key, section, tag, platform, stack.variables, quiet=flags["quiet"])
-                saved = files.enter_context(saved_image(tag))
-                built[image] += usable_variants(image, saved, [_without_variant(platform)])
-        specs = {image: spec_of(image, variants) for image, variants in built.items()}
-        if not flags["dry_run"]:
-            for image, variants in built.items():
-                push(client, image, specs[image], variants, display_for(quiet=flags["quiet"]))
+    sources: dict[str, Sources] = {}
+    for key in _build_order(stack.builds):
+        image = images[key]
+        if image in sources:
+            continue
+        if flags.get("no_build"):
+            sources[image] = _existing_sources(image, platforms)
+            continue
+        sources[image] = {}
+        build = _with_images(key, stack)
+        for platform in _platforms_of(key, build, platforms):
+            is_foreign = _without_variant(platform) != (own_platform or _without_variant(platform))
+            tag = _foreign_tag(image, platform) if is_foreign else image
+            section = _for_foreign_platform(key, build, stack, platform) if is_foreign else build
+            _build(key, section, tag, platform, stack.variables, quiet=flags["quiet"])
+            sources[image][_without_variant(platform)] = [LocalImage(tag, _image_id(tag))]
+    specs = push_builds(client, sources, flags)
     return {spec.name for spec in stack.services.values() if _use_built(spec, specs)}
 
 
@@ -75,8 +69,9 @@ def _foreign_tag(image: str, platform: str) -> str:
     return f"{with_tag(image)}-{_without_variant(platform).replace('/', '-')}"
 
 
-def _has_image(image: str) -> bool:
-    return bool(_docker_output("image", "inspect", "--format={{.Id}}", "--", image))
+def _image_id(image: str) -> str:
+    """Returns the id of the local image; empty if there is none."""
+    return _docker_output("image", "inspect", "--format={{.Id}}", "--", image).strip()
 
 
 def _for_foreign_platform(
@@ -97,7 +92,7 @@ def _for_foreign_platform(
     text = " ".join([_dockerfile(build), *map(str, build.get("args", {}).values())])
     mentioned = {image for image in others if image.rpartition(":")[0] in text}
     tags = {image: _foreign_tag(image, platform) for image in sorted(named | mentioned)}
-    bases = {image: _IMAGE_CONTEXT + tag for image, tag in tags.items() if _has_image(tag)}
+    bases = {image: _IMAGE_CONTEXT + tag for image, tag in tags.items() if _image_id(tag)}
     # A context with an image's name takes its place in FROM.
     contexts = {image.removesuffix(":latest"): bases[image] for image in bases if image in mentioned}
     for name, source in build["additional_contexts"].items():
@@ -116,24 +111,15 @@ def _dockerfile(build: Mapping[str, Any]) -> str:
     return ""
 
 
-def _local_variants(image: str, platforms: Sequence[str], files: ExitStack) -> list[Variant]:
-    """Returns the variants of the existing local image, and of its earlier builds for other platforms."""
-    tags = {platform: _foreign_tag(image, platform) for platform in platforms}
-    foreign = {platform: tag for platform, tag in tags.items() if _has_image(tag)}
-    saved = files.enter_context(saved_image(image)) if not foreign or _has_image(image) else None
-    saved_platforms = saved.platforms if saved is not None else []
-    variants = [
-        variant
-        for platform, tag in foreign.items()
-        if platform not in saved_platforms
-        for variant in usable_variants(image, files.enter_context(saved_image(tag)), [platform])
-    ]
-    remaining_platforms = [
-        platform for platform in platforms if platform in saved_platforms or platform not in foreign
-    ]
-    if saved is not None and (not variants or set(remaining_platforms) & set(saved_platforms)):
-        variants += usable_variants(image, saved, remaining_platforms)
-    return variants
+def _existing_sources(image: str, platforms: Sequence[str]) -> Sources:
+    """Returns, by platform, the existing local image and its earlier build for that platform."""
+    own = LocalImage(image, _image_id(image))
+    sources = {}
+    for platform in platforms:
+        tag = _foreign_tag(image, platform)
+        sources[platform] = [local for local in (own, LocalImage(tag, _image_id(tag))) if local.id]
+    # The export of an image that does not exist explains that.
+    return sources if any(sources.values()) else {platform: [own] for platform in platforms}
 
 
 def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:

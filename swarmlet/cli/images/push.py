@@ -8,7 +8,7 @@ import queue
 import subprocess
 import tempfile
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -72,15 +72,20 @@ def run_docker(arguments: Sequence[str], **options: Any) -> subprocess.Completed
 
 
 @contextmanager
-def saved_image(image: str) -> Iterator[SavedImage]:
-    """Yields the image as `docker save` wrote it to a temporary file. Raises CliError."""
+def saved_image(image: str, image_id: str = "") -> Iterator[SavedImage]:
+    """Yields the image as `docker save` wrote it to a temporary file. Raises CliError.
+
+    With `image_id`, it is that image, even if another build has taken its name since.
+    """
     try:
         reference = ImageReference.parse(image)
     except ValueError:
         raise CliError(f'invalid image name "{image}": want NAME[:TAG]') from None
     with tempfile.TemporaryFile() as file:
         # Without a tag, it would save all tags of the name.
-        done = run_docker(["save", str(reference.with_tag())], stdout=file, stderr=subprocess.PIPE)
+        done = run_docker(
+            ["save", image_id or str(reference.with_tag())], stdout=file, stderr=subprocess.PIPE
+        )
         if done.returncode != 0:
             reason = done.stderr.decode(errors="replace").strip()
             if "no space left" in reason:
@@ -94,15 +99,23 @@ def usable_variants(image: str, saved: SavedImage, platforms: Sequence[str]) -> 
     """Returns the image's variants for these platforms. Warns of missing ones; raises CliError if all are."""
     lacking = [platform for platform in platforms if platform not in saved.platforms]
     if len(lacking) == len(platforms):
-        raise CliError(
-            f"image {image} is for {', '.join(saved.platforms) or 'no platform'}, but the nodes are "
-            f'{", ".join(platforms)}: build it with "docker build --platform {platforms[0]}"'
-        )
+        raise wrong_platform_error(image, saved, platforms)
+    warn_of_lacking(image, lacking)
+    return [saved.variant(platform) for platform in platforms if platform not in lacking]
+
+
+def wrong_platform_error(image: str, saved: SavedImage, platforms: Sequence[str]) -> CliError:
+    return CliError(
+        f"image {image} is for {', '.join(saved.platforms) or 'no platform'}, but the nodes are "
+        f'{", ".join(platforms)}: build it with "docker build --platform {platforms[0]}"'
+    )
+
+
+def warn_of_lacking(image: str, platforms: Iterable[str]) -> None:
     warn(
-        (f"image {image} is not for {platform}: those nodes will not run it" for platform in lacking),
+        (f"image {image} is not for {platform}: those nodes will not run it" for platform in platforms),
         "WARNING: ",
     )
-    return [saved.variant(platform) for platform in platforms if platform not in lacking]
 
 
 def spec_of(image: str, variants: Sequence[Variant]) -> pb.PushedImageSpec:
@@ -138,6 +151,22 @@ def push(
         raise CliError(f"cannot push image {label}: {error}") from None
     finally:
         display.close()
+
+
+def renew_push(client: Client, label: str, spec: pb.PushedImageSpec, display: Display) -> bool:
+    """Pushes an image again without its layers. Returns False if the nodes need them. Raises CliError.
+
+    As in any push, the leader keeps the image for longer, and restores its missing copies.
+    """
+    try:
+        push(client, label, spec, [Variant(variant.platform, b"", []) for variant in spec.variants], display)
+    except _NotExported:
+        return False
+    return True
+
+
+class _NotExported(Exception):
+    """The nodes want the archive of a variant that has no content."""
 
 
 @dataclass
@@ -205,6 +234,9 @@ class _Upload:
             has_begun = True
             self.may_lack_layers = response.layers_present > 0
             if response.HasField("layers_present"):
+                if not self.variant.config:
+                    self._responses.cancel()
+                    raise _NotExported
                 present_layers.put(response.layers_present)
             elif response.copying_to:
                 self.display.show(self.line, f"copying to {', '.join(response.copying_to)}")

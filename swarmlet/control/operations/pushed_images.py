@@ -319,6 +319,7 @@ class ImageTransfers:
             return
         with tx.edit(stored_image) as changed:
             changed.pushed_at.CopyFrom(image.pushed_at)
+            changed.spec.source_digest = spec.source_digest or changed.spec.source_digest
             names = [*dict.fromkeys([*changed.spec.local_names, *spec.local_names])]
             # The first name stays, because histories show it.
             del names[1 : 1 - _LOCAL_NAMES_MAX]

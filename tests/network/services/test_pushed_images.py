@@ -13,6 +13,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -385,11 +386,32 @@ def query(site, statement):
     return site.commands.swarmlet("service", "exec", "shop_db", *psql).strip()
 
 
-def test_an_unchanged_build_changes_nothing(site):
-    before = site.specs()
+def exports_since(site, start):
+    """Returns how many images the laptop's engine has exported since this time."""
+    period = (f"--since={start}", f"--until={time.time()}")
+    return len(site.run("docker", "events", *period, "--filter=event=save").splitlines())
+
+
+def test_an_unchanged_build_changes_nothing_and_exports_no_image(site):
+    before, start = site.specs(), time.time()
 
     assert sent_bytes(site.run("swarmlet", "compose", "up")) == 0
-    assert site.specs() == before
+    assert (site.specs(), exports_since(site, start)) == (before, 0)
+
+
+def test_an_unchanged_build_that_no_node_has_any_more_is_exported_again(site):
+    (site.project / "again.yml").write_text(
+        "services: {again: {build: {dockerfile_inline: 'FROM base'}, command: [sleep, '1'], scale: 0}}"
+    )
+    build = ("swarmlet", "compose", "-f", "again.yml", "build", "--push")
+    site.run(*build)
+    (name,) = (name for name in site.commands.swarmlet("image", "ls", "-q").split() if "again" in name)
+    site.remove_everywhere(name)
+    start = time.time()
+
+    site.run(*build)
+
+    assert (site.holders(name), exports_since(site, start)) == (set(SERVERS), 1)
 
 
 def test_a_build_that_fails_changes_nothing(site):

@@ -1,6 +1,5 @@
 """What commands say about pushed images that the swarm knows, has lost, or never had."""
 
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -87,9 +86,8 @@ def test_a_deployment_without_a_build_keeps_the_built_image_of_a_pre_start_step(
     )
     monkeypatch.setattr(build, "run_docker", lambda *_, **__: SimpleNamespace(returncode=0, stdout=b""))
     monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/arm64"])
-    monkeypatch.setattr(build, "saved_image", nullcontext)
-    monkeypatch.setattr(build, "usable_variants", lambda *_: [])
-    monkeypatch.setattr(build, "spec_of", lambda *_: pb.PushedImageSpec(name=NAME, variants=VARIANTS))
+    pushed = {"shop:latest": pb.PushedImageSpec(name=NAME, variants=VARIANTS)}
+    monkeypatch.setattr(build, "push_builds", lambda *_: pushed)
     deploy = ("stack", "deploy", "--detach", "--quiet", "-c", str(file), "shop")
     built = cluster.run(*deploy, "--build")
     assert built.exit_code == 0, built.output

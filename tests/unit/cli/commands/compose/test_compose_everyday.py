@@ -1,6 +1,5 @@
 """The `compose` commands other than `up`, against the real Control."""
 
-import contextlib
 import io
 import json
 import subprocess
@@ -342,8 +341,7 @@ def test_a_build_for_another_platform_leaves_the_local_images_alone(cluster, mon
 
     monkeypatch.setattr(build, "run_docker", run_docker)
     monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/amd64"])
-    monkeypatch.setattr(build, "saved_image", contextlib.nullcontext)
-    monkeypatch.setattr(build, "usable_variants", lambda *_: [])
+    monkeypatch.setattr(build, "push_builds", lambda *_: {})
 
     assert cluster.run("compose", "build", "--quiet", "tool").exit_code == 0
 
@@ -378,8 +376,7 @@ def test_a_build_gets_arguments_with_their_values_and_secrets_outside_its_comman
 
     monkeypatch.setattr(build, "run_docker", run_docker)
     monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/amd64"])
-    monkeypatch.setattr(build, "saved_image", contextlib.nullcontext)
-    monkeypatch.setattr(build, "usable_variants", lambda *_: [])
+    monkeypatch.setattr(build, "push_builds", lambda *_: {})
 
     assert cluster.run("compose", "build", "--quiet").exit_code == 0
 
