@@ -29,7 +29,7 @@ from swarmlet.rules.rollouts.replicas import (
 )
 from swarmlet.rules.rollouts.takeover import has_earlier_leader, is_recorded
 from swarmlet.rules.services.budget import allows_no_stop, describe_wait
-from swarmlet.rules.services.revision import is_unseen
+from swarmlet.rules.services.revision import has_steps_due, is_unseen
 from swarmlet.rules.tasks.slot_tasks import Key, age_order, grace_of, has_failed, is_awaited, slot_of
 from swarmlet.rules.tasks.task_errors import never_started, state_of
 from swarmlet.rules.tasks.waits import Stopping, stopping_tasks, wait_of
@@ -54,6 +54,8 @@ class Convergence:
         """The awaited rollout, as last seen."""
         self.rollback: pb.Rollout | None = None
         """The rollback that has followed it."""
+        self.has_passed_steps = False
+        """Whether the rollout was seen to get beyond its pre_start steps."""
         self._timeout = timeout
         self._deadline = Deadline(timeout, self._step_of)
         self._nodes = ListedNodes(nodes)
@@ -151,6 +153,8 @@ class Convergence:
             # The new leader is about to derive it.
             return ConvergenceStatus(service, is_before_start=True)
         self._read_record(service)
+        is_replaced = self.rollback is not None or self.rollout.state == pb.ROLLOUT_STATE_SUPERSEDED
+        self.has_passed_steps |= not (is_replaced or has_steps_due(service))
         self._check_record(service)
         is_over = self.rollout.state in (pb.ROLLOUT_STATE_SUCCEEDED, pb.ROLLOUT_STATE_HELD)
         is_at_step = service.gate.stage == pb.ROLLOUT_STAGE_PRE_START and not waits_for_user(service)

@@ -12,7 +12,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.interface import ControlInterface
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal
-from swarmlet.convergence.results import REQUEUE_SECONDS, GaveUp, NotConverged
+from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged
 from swarmlet.convergence.timeout import WAIT_SECONDS_DEFAULT, WaitTimeout
 from swarmlet.stack.ending_tasks import EndingTasks, of_removed_services
 from swarmlet.util.task_set import cancel, first_of
@@ -32,6 +32,7 @@ class PageProgress:
         self._goals: dict[str, Goal] = {}
         self._watching: dict[str, asyncio.Task[str | None]] = {}
         self._up: set[str] = set()
+        self._beyond_steps: set[str] = set()
         self._changed = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -57,6 +58,10 @@ class PageProgress:
     def is_up(self, key: str) -> bool:
         return self.failure(key) is None and key in self._up
 
+    def has_passed_steps(self, key: str) -> bool:
+        self._finished_watch(key)
+        return key in self._beyond_steps
+
     def has_succeeded(self, key: str) -> bool:
         finished_task = self._finished_watch(key)
         return finished_task is not None and finished_task.result() is None
@@ -73,13 +78,16 @@ class PageProgress:
     def _finished_watch(self, key: str) -> asyncio.Task[str | None] | None:
         """Returns the service's watch if it has finished. Starts it lazily, since few are ever needed."""
 
-        def note_up() -> None:
-            self._up.add(key)
+        def note(convergence: Convergence, status: ConvergenceStatus) -> None:
+            if convergence.lets_dependents_start(status):
+                self._up.add(key)
+            if convergence.has_passed_steps:
+                self._beyond_steps.add(key)
             self._changed.set()
 
         async def watch(goal: Goal) -> str | None:
             try:
-                await until_converged(self._control, goal, note_up)
+                await until_converged(self._control, goal, note)
             except SwarmletError as error:
                 return error.message
             return None
@@ -125,10 +133,12 @@ async def until_ended(control: ControlInterface, stack: str, names: Set[str]) ->
         raise FailedPrecondition(f"{ending.describe_late()}: try again later")
 
 
-async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable[[], None]) -> None:
+async def until_converged(
+    control: ControlInterface, goal: Goal, on_status: Callable[[Convergence, ConvergenceStatus], None]
+) -> None:
     """Returns once the service has converged. Raises FailedPrecondition if it never will.
 
-    Calls `on_up` whenever the services that depend on it may start.
+    Calls `on_status` after each evaluation.
     """
 
     async def list_nodes() -> dict[str, pb.Node]:
@@ -162,8 +172,7 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
         while True:
             if convergence.is_known:
                 status = convergence.evaluate(time.monotonic())
-                if convergence.lets_dependents_start(status):
-                    on_up()
+                on_status(convergence, status)
                 if status.is_over:
                     return
             changed.clear()

@@ -4,12 +4,11 @@ New data of secrets and configs is only stored. A service gets it in its own upd
 reached keeps all that it had, and the same stack can be planned and deployed again at any point.
 """
 
-from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
-from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
@@ -24,7 +23,8 @@ from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.revision import is_held_back
 from swarmlet.stack.edit import merged
 from swarmlet.stack.history import identify_deployment
-from swarmlet.stack.plan import DeploymentPlan, PayloadChange, ServiceChange, keep_scale, published
+from swarmlet.stack.order import Order, deployment_order, optional_needs
+from swarmlet.stack.plan import DeploymentPlan, PayloadChange, ServiceChange, keep_scale
 from swarmlet.stack.references import refer_by_id
 from swarmlet.stack.route_moves import Handover, RouteMove
 from swarmlet.stack.state import Cluster
@@ -54,6 +54,9 @@ class Progress(Protocol):
 
     def is_up(self, key: str) -> bool:
         """Whether the service is being watched and is healthy, or has completed if it must complete."""
+
+    def has_passed_steps(self, key: str) -> bool:
+        """Whether the service is being watched, and its pre_start steps have succeeded."""
 
     def has_succeeded(self, key: str) -> bool:
         """Whether the service is being watched and has reached its goal, including the monitor time."""
@@ -114,9 +117,8 @@ class Deployment:
         Raises SwarmletError if the cluster has changed since the plan and refuses; what was done stays.
         """
         plan = self._plan
-        postponed = _postponed(plan.services, plan.moves, plan.stack.completing)
-        postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
-        if postponed or plan.moves or self._needs_outcome:
+        order = deployment_order(plan)
+        if order.needs or plan.moves or self._needs_outcome:
             await self._require_rollouts()
         for warning in plan.warnings:
             self._progress.warn(warning)
@@ -148,10 +150,10 @@ class Deployment:
         for key, service in plan.untouched.items():
             await self._follow(key, Goal(self._checked.get(service.id, service), is_changed=False))
         for change in list(self.pending.values()):
-            if change.key not in postponed:
+            if change.key not in order.needs:
                 await self._deploy(change)
         while self.pending:
-            await self._deploy_next(postponed)
+            await self._deploy_next(order)
         await self._finish_moves()
 
     async def _require_rollouts(self) -> None:
@@ -254,21 +256,26 @@ class Deployment:
             )
         return str(getattr(response, kind).id)
 
-    async def _deploy_next(self, needs: Mapping[str, Sequence[str]]) -> None:
+    async def _deploy_next(self, order: Order) -> None:
         """Waits for dependencies, then deploys the pending services that can start; refuses blocked ones."""
-
-        optional = {key: _optional_needs(self._plan, key) for key in self.pending}
+        optional = {key: optional_needs(self._plan, key) for key in self.pending}
 
         def awaited(key: str) -> list[str]:
-            return [n for n in needs[key] if not (n in optional[key] and self._failed_dependency([n]))]
+            return [n for n in order.needs[key] if not (n in optional[key] and self._failed_dependency([n]))]
+
+        def obstacle_to(key: str) -> str:
+            return self._failed_dependency(awaited(key)) or self._failed_step(order.steps.get(key, ()))
 
         def is_decided(key: str) -> bool:
             moves = self._moves_from(self.pending[key].current, Handover.WAITS)
-            return self._is_decided(awaited(key), [move.target for move in moves])
+            return bool(obstacle_to(key)) or (
+                self._is_decided(awaited(key), [move.target for move in moves])
+                and all(map(self._progress.has_passed_steps, order.steps.get(key, ())))
+            )
 
         await self._progress.wait(lambda: any(map(is_decided, self.pending)))
         for key, change in list(self.pending.items()):
-            if obstacle := self._failed_dependency(awaited(key)):
+            if obstacle := obstacle_to(key):
                 self.refused[key] = f"service {change.spec.name} was not deployed, because it {obstacle}"
                 del self.pending[key]
             elif is_decided(key):
@@ -291,6 +298,16 @@ class Deployment:
             if reason is not None:
                 return (
                     f"depends on {service_name(self._plan.stack.name, need)}{reason and f', which {reason}'}"
+                )
+        return ""
+
+    def _failed_step(self, owners: Sequence[str]) -> str:
+        """Returns "waits for the pre_start ..." for the first service whose steps will not succeed."""
+        for owner in owners:
+            if not self._progress.has_passed_steps(owner) and self._failed_dependency([owner]):
+                return (
+                    f"waits for the pre_start of {service_name(self._plan.stack.name, owner)}, which has its "
+                    f"image. If that step needs the new version, add the service to the depends_on of {owner}"
                 )
         return ""
 
@@ -419,67 +436,3 @@ def _failing_to(action: str) -> Iterator[None]:
     except SwarmletError as error:
         error.args = (f"failed to {action}: {error}",)
         raise
-
-
-def _postponed(
-    services: Sequence[ServiceChange], moves: Sequence[RouteMove], completing: Container[str]
-) -> dict[str, Sequence[str]]:
-    """Maps the key of each service that has to wait to the services that it waits for."""
-    postponed: dict[str, Sequence[str]] = {}
-    holders: dict[Hashable, list[str]] = {}
-    moving = {route_name(move.route) for move in moves}
-    keys = {change.spec.name: change.key for change in services}
-    unchanged = {change.key: change.needs for change in services if not change.starts_rollout}
-    for change in services:
-        needs = list(change.needs)
-        for need in needs:
-            # An unchanged service is up at once, so dependents wait for the rollouts and jobs behind it.
-            needs += [further for further in unchanged.get(need, ()) if further not in needs]
-        needs = [
-            need for need in needs if need in change.needs or need not in unchanged or need in completing
-        ]
-        # It must also wait for services that have its port now, and will give it up.
-        needs += (key for port in published(change.spec) for key in holders.get(port, ()))
-        # And for its login services, which must exist first.
-        logins = {route.options.forward_auth.service for route in change.spec.endpoint_spec.routes}
-        needs += [keys[name] for name in sorted(logins) if keys.get(name) in postponed]
-        needs += (m.target for m in moves if m.handover is Handover.WAITS and m.source == change.current)
-        if needs and change.key not in unchanged:
-            postponed[change.key] = [*dict.fromkeys(needs)]
-            for port in () if change.current is None else published(change.current.spec):
-                if port not in moving:
-                    holders.setdefault(port, []).append(change.key)
-    _break_cycles(postponed)
-    return postponed
-
-
-def _optional_needs(plan: DeploymentPlan, key: str) -> set[str]:
-    """Returns the services that this one depends on only by way of `required: false`, directly or not."""
-    stack = plan.stack
-    if not any(stack.optional_needs.values()):
-        return set()
-    every, required = [key], [key]
-    for user in every:
-        every += [need for need in stack.needs.get(user, ()) if need not in every]
-    for user in required:
-        skipped = {*required, *stack.optional_needs.get(user, ())}
-        required += [need for need in stack.needs.get(user, ()) if need not in skipped]
-    # A route is never given up for a service that has failed.
-    return set(every) - {*required, *(move.target for move in plan.moves)}
-
-
-def _break_cycles(postponed: dict[str, Sequence[str]]) -> None:
-    """Breaks cycles, so that no service waits for one that takes over its port, directly or not.
-
-    In `postponed`, a service that releases a port precedes the one that takes it. So the first service of a
-    cycle always waits for a dependency, never for a port.
-    """
-    while True:
-        try:
-            TopologicalSorter(postponed).prepare()
-        except CycleError as error:
-            cycle = error.args[1]
-            first = next(key for key in postponed if key in cycle)
-            postponed[first] = [need for need in postponed[first] if need not in cycle]
-        else:
-            return

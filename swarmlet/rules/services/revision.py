@@ -161,6 +161,11 @@ def is_held_back(service: pb.Service) -> bool:
     return service.gate.stage != pb.ROLLOUT_STAGE_RELEASED
 
 
+def has_steps_due(service: pb.Service) -> bool:
+    """Whether the current spec's pre_start steps may yet have to run, are running, or have failed."""
+    return is_unseen(service) or service.gate.stage == pb.ROLLOUT_STAGE_PRE_START
+
+
 def note_new_data(service: pb.Service, spec: pb.ServiceSpec) -> None:
     """Records in `service.gate` whether `spec`, the next spec, changes only the data of secrets or configs.
 

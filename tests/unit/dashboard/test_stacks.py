@@ -253,7 +253,7 @@ async def test_the_wait_for_a_migration_ends_if_its_pull_hangs(monkeypatch) -> N
     pulling, goal = a_task(migrate, state=pb.TASK_STATE_PREPARING), Goal(migrate)
     async with the_pages(migrate, pulling) as pages, asyncio.timeout(5):
         with pytest.raises(FailedPrecondition, match="preparing"):
-            await dependencies.until_converged(pages.fixture.control, goal, lambda: None)
+            await dependencies.until_converged(pages.fixture.control, goal, lambda *_: None)
 
 
 async def test_a_service_waits_until_its_global_dependency_runs_on_every_node(monkeypatch) -> None:

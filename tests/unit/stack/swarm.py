@@ -94,6 +94,9 @@ class _AllUp:
     def is_up(self, key: str) -> bool:
         return True
 
+    def has_passed_steps(self, key: str) -> bool:
+        return self.is_up(key)
+
     def has_succeeded(self, key: str) -> bool:
         return self.is_up(key)
 

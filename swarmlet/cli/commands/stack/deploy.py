@@ -388,6 +388,9 @@ class _TerminalProgress:
         """Whether the service is tracked, and its dependents may start."""
         return key in self._followed and self._followed[key].is_ready_for_dependents
 
+    def has_passed_steps(self, key: str) -> bool:
+        return key in self._followed and self._followed[key].convergence.has_passed_steps
+
     def has_succeeded(self, key: str) -> bool:
         return key in self._followed and self._followed[key].has_succeeded
 
