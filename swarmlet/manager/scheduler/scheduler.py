@@ -260,7 +260,11 @@ def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
     groups: dict[object, list[pb.Task]] = {}
     for task in waiting:
         one_off_id = task.id if task.one_off else ""
-        key = (not task.node_id, task.service_id, task.spec_version.index, task.node_id, one_off_id)
+        # Tasks of an earlier version differ in these, if they were changed during an update.
+        rules = [
+            part.SerializeToString(deterministic=True) for part in (task.spec.placement, task.endpoint.spec)
+        ]
+        key = (not task.node_id, task.service_id, task.spec_version.index, task.node_id, one_off_id, *rules)
         groups.setdefault(key, []).append(task)
     in_order = sorted(groups.items(), key=lambda item: str(item[0]))
     return [sorted(tasks, key=lambda task: (task.slot, task.id)) for _, tasks in in_order]

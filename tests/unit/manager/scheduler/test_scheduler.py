@@ -42,6 +42,17 @@ def test_a_waiting_task_is_assigned_to_a_node() -> None:
     assert task.status.message == "scheduler assigned task to node"
 
 
+def test_tasks_of_one_version_are_each_placed_by_their_own_constraints() -> None:
+    """The last good revision takes over the constraints that change during an update. Its tasks do not."""
+    allowed, excluded, service = a_node("allowed"), a_node("excluded"), a_service()
+    free, bound = (a_waiting_task(service, slot=slot) for slot in (1, 2))
+    bound.spec.placement.constraints.append("node.hostname!=excluded")
+
+    store = schedule(allowed, excluded, service, free, bound)
+
+    assert store.view.tasks.get(bound.id).node_id == allowed.id
+
+
 def test_a_task_that_is_only_to_be_prepared_is_placed_too() -> None:
     node, service = a_node(), a_service()
     store = schedule(node, service, a_waiting_task(service, desired=pb.TASK_STATE_READY))
