@@ -17,6 +17,8 @@ from tests.sim.harness.histories.records import Record, Service, Snapshot
 from tests.sim.harness.histories.settings import BAD, MIGRATION, SEED, UPDATE_DELAY_SECONDS, Settings, is_good
 
 NO_NODE_SECONDS = 30
+REQUESTS_SECONDS = 1
+"""What a command needs besides its waits."""
 """How long an update looks for a node before it fails. The wait for its rollback begins then."""
 IDLE_SECONDS = 25
 """Longer than a command watches tasks that run, and then their published ports."""
@@ -588,6 +590,7 @@ def command_ends_within_its_timeout(record: Record) -> Verdicts:
             WAIT_SECONDS * (max(1, len(record.aims)) + record.exempts(Exempt.DISTURBED, record.is_disturbed))
             + NO_NODE_SECONDS
             + UPDATE_DELAY_SECONDS
+            + REQUESTS_SECONDS
         ) * (1 + record.may_be_undone)
         yield seconds <= limit, f"{seconds:.0f} s without progress"
 

@@ -119,7 +119,14 @@ class HistoryOperator(Operator):
         if mode == "undo" and kind == "deploy":
             flags += " --rollback-on-failure"
             record.origins = self.past.origins_of_deployment(record)
-            record.may_be_refused = self.past.may_refuse_rollback(record.origins, force=False)
+            # The deployment's own revision may push out the one before a release that has not worked.
+            skips_release = any(
+                self.past.services[key].has_unproven_release(record.before.services[key])
+                for key in record.origins
+            )
+            record.may_be_refused = self.past.may_refuse_rollback(
+                record.origins, force=False, new_revisions=int(skips_release)
+            )
         record.status = await self.run(line.replace("WAIT", flags))
         if is_split and not record.status:
             await asyncio.sleep(self._rng.choice([0, 0, 4, 10]))
