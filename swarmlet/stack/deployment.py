@@ -304,10 +304,13 @@ class Deployment:
     def _failed_step(self, owners: Sequence[str]) -> str:
         """Returns "waits for the pre_start ..." for the first service whose steps will not succeed."""
         for owner in owners:
-            if not self._progress.has_passed_steps(owner) and self._failed_dependency([owner]):
+            wait = f"waits for the pre_start of {service_name(self._plan.stack.name, owner)}"
+            if owner in self.refused:
+                return f"{wait}, which has not run"
+            if not self._progress.has_passed_steps(owner) and self._progress.failure(owner) is not None:
                 return (
-                    f"waits for the pre_start of {service_name(self._plan.stack.name, owner)}, which has its "
-                    f"image. If that step needs the new version, add the service to the depends_on of {owner}"
+                    f"{wait}, which has its image. If that step needs the new version, add the service to "
+                    f"the depends_on of {owner}"
                 )
         return ""
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.registry.reference import with_tag
+from swarmlet.rules.data.data_directories import is_known_database
 from swarmlet.rules.routes.spec import route_name
 from swarmlet.rules.services.revision import has_steps_due, revision_digest
 from swarmlet.stack.plan import DeploymentPlan, ServiceChange, is_paused, published
@@ -23,14 +24,10 @@ class Order(NamedTuple):
 def deployment_order(plan: DeploymentPlan) -> Order:
     """Returns what the plan's services wait for. Call it once the images are pinned."""
     steps = _steps_with_same_image(plan)
-    needs = _postponed(plan, steps)
-    needs |= {change.key: change.needs for change in plan.other_users if change.needs}
-    awaited = {change.key: {*change.needs, *needs.get(change.key, ())} for change in plan.services}
-    for key, owners in steps.items():
-        # A step may need the services that its own service waits for, so these cannot wait for it.
-        owners[:] = [owner for owner in owners if key not in _reachable(awaited, owner)]
-        awaited[key].update(owners)
-    return Order(needs, steps)
+    # A service that waits for nothing holds no other back, so each dropped wait may change the order.
+    while (possible_steps := _without_cycles(plan, needs := _postponed(plan, steps), steps)) != steps:
+        steps = possible_steps
+    return Order(needs | {change.key: change.needs for change in plan.other_users if change.needs}, steps)
 
 
 def optional_needs(plan: DeploymentPlan, key: str) -> set[str]:
@@ -49,11 +46,7 @@ def optional_needs(plan: DeploymentPlan, key: str) -> set[str]:
 
 
 def _steps_with_same_image(plan: DeploymentPlan) -> dict[str, list[str]]:
-    """Maps each existing service that gets a release to the services that run a step with its image.
-
-    Such a step is the migration of that release. A service that has steps itself, or that names the other in
-    its `depends_on`, is left to those.
-    """
+    """Maps each service that can await its migration to the services that run a step with its image."""
     step_images = {
         change.key: {step.image or _image_of(change) for step in change.spec.pre_start.steps}
         for change in plan.services
@@ -61,16 +54,41 @@ def _steps_with_same_image(plan: DeploymentPlan) -> dict[str, list[str]]:
         if _is_release(change) or has_steps_due(change.current or pb.Service())
     }
     steps = {}
-    for change in plan.services if step_images else ():
-        if change.current is None or change.spec.pre_start.steps or not _is_release(change):
-            continue
+    for change in filter(_can_await_steps, plan.services if step_images else ()):
         if owners := [
             owner
             for owner, images in step_images.items()
-            if owner not in change.needs and any(_is_same_image(_image_of(change), image) for image in images)
+            if any(_is_same_image(_image_of(change), image) for image in images)
         ]:
             steps[change.key] = owners
     return steps
+
+
+def _can_await_steps(change: ServiceChange) -> bool:
+    """Whether the service gets a release, and has a working version to keep meanwhile.
+
+    A service with steps is left to its own. A step with a database's image runs that database's client.
+    """
+    current = change.current
+    if current is None or change.spec.pre_start.steps or is_known_database(change.spec):
+        return False
+    is_stopped = current.spec.mode.HasField("replicated") and not current.spec.mode.replicated.replicas
+    rollouts = current.rollouts
+    has_never_worked = bool(rollouts) and rollouts[0].number == 1 and all(r.reason for r in rollouts)
+    return _is_release(change) and not (is_stopped or has_never_worked)
+
+
+def _without_cycles(
+    plan: DeploymentPlan, needs: Mapping[str, Sequence[str]], steps: Mapping[str, Sequence[str]]
+) -> dict[str, list[str]]:
+    """Returns `steps` without the waits for a step whose own service has to wait for the waiting one."""
+    awaited = {change.key: {*change.needs, *needs.get(change.key, ())} for change in plan.services}
+    possible_steps = {}
+    for key, owners in steps.items():
+        if possible_owners := [owner for owner in owners if key not in _reachable(awaited, owner)]:
+            possible_steps[key] = possible_owners
+            awaited[key].update(possible_owners)
+    return possible_steps
 
 
 def _image_of(change: ServiceChange) -> str:
@@ -111,6 +129,12 @@ def _postponed(plan: DeploymentPlan, awaiting_steps: Container[str]) -> dict[str
     holders: dict[Hashable, list[str]] = {}
     moving = {route_name(move.route) for move in moves}
     keys = {change.spec.name: change.key for change in services}
+    rerouted = {
+        change.spec.name
+        for change in services
+        if change.current
+        and change.requested.endpoint_spec.routes != change.current.spec.endpoint_spec.routes
+    }
     unchanged = {change.key: change.needs for change in services if not change.starts_rollout}
     for change in services:
         needs = list(change.needs)
@@ -122,9 +146,13 @@ def _postponed(plan: DeploymentPlan, awaiting_steps: Container[str]) -> dict[str
         ]
         # It must also wait for services that have its port now, and will give it up.
         needs += (key for port in published(change.spec) for key in holders.get(port, ()))
-        # And for its login services, which must exist first.
+        # And for its login services, which must have their routes first.
         logins = {route.options.forward_auth.service for route in change.spec.endpoint_spec.routes}
-        needs += [keys[name] for name in sorted(logins) if keys.get(name) in postponed]
+        needs += [
+            keys[name]
+            for name in sorted(logins)
+            if keys.get(name) in postponed and (postponed[keys[name]] or name in rerouted)
+        ]
         needs += (m.target for m in moves if m.handover is Handover.WAITS and m.source == change.current)
         if (needs or change.key in awaiting_steps) and change.key not in unchanged:
             postponed[change.key] = [*dict.fromkeys(needs)]

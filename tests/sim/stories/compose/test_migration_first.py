@@ -6,11 +6,13 @@ import yaml
 
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
+from tests.sim.stories.compose.overlays import swarm
 from tests.sim.stories.compose.releases import behave, images, run, stored
 from tests.simulated import Behaviour
 
 STEP = {"pre_start": [{"command": "migrate"}]}
 STEP_SECONDS = 40.0
+CRASH = Behaviour(start_seconds=1.0, run_seconds=1.0, exit_code=1)
 CRON = {"deploy": {"mode": "replicated-job"}, "x-swarmlet": {"cron": "0 3 * * *"}}
 
 
@@ -109,6 +111,63 @@ async def test_a_port_passes_from_a_service_of_the_image_to_the_one_with_the_ste
     port = {"ports": ["8080:80"]}
     await run(operator, release(operator, 1, worker=port))
 
-    await run(operator, release(operator, 2, web=STEP | port))
+    line = release(operator, 2, web=STEP | port)
+    behave(operator, lambda task: Behaviour(run_seconds=1.0) if task.one_off else CRASH)
+
+    await run(operator, line, 1)
 
     assert stored(operator, "shop_web").spec.endpoint_spec.ports
+
+
+@story(on_workers, {"tool": "compose", "db": "is stopped"}, {"db": "has never worked"}, {"db": "is known"})
+async def test_a_server_that_the_step_needs_gets_its_change_without_a_dependency(operator):
+    case = operator.case["db"]
+    image = "postgres:17" if case == "is known" else "ok:db"
+
+    def deploy(password, crashes=False):
+        db = {"image": image, "environment": [password]}
+        line = release(operator, 1, web={"pre_start": [{"image": image, "command": password}]}, db=db)
+
+        def choose(task):
+            spec = stored(operator, "shop_db").spec
+            can_connect = spec.mode.replicated.replicas and spec.task_template.container_spec.env == [
+                password
+            ]
+            if task.one_off:
+                return Behaviour(run_seconds=5.0, exit_code=int(crashes or not can_connect))
+            return CRASH if crashes and task.service_name == "shop_db" else None
+
+        behave(operator, choose)
+        return run(operator, line, int(crashes))
+
+    await deploy("PASSWORD=old", crashes=case == "has never worked")
+    if case == "is stopped":
+        await run(operator, "compose -p shop stop")
+
+    await deploy("PASSWORD=new")
+
+    assert images(operator, "shop_db") + images(operator, "shop_web") == [image, "ok:1"]
+
+
+@story(swarm)
+async def test_a_login_service_of_the_image_waits_for_the_step_of_the_service_that_it_guards(operator):
+    route = {"host": "shop.invalid", "port": 80, "forward_auth": "login:9091/check"}
+    services = {
+        "web": {**STEP, "x-swarmlet": {"routes": [route]}},
+        "login": {"x-swarmlet": {"routes": ["login.invalid:9091"]}},
+    }
+    await run(operator, release(operator, 1, **services))
+
+    await run(operator, release(operator, 2, exit_code=1, **services), 1)
+
+    assert [image_of(operator, key) for key in ("web", "login")] == ["ok:2", "ok:1"]
+
+
+@story(on_workers, {"tool": "compose"})
+async def test_an_optional_dependency_on_the_service_with_the_step_does_not_end_the_wait(operator):
+    worker = {"depends_on": {"web": {"condition": "service_started", "required": False}}}
+    await run(operator, release(operator, 1, worker=worker))
+
+    await run(operator, release(operator, 2, exit_code=1, worker=worker), 1)
+
+    assert image_of(operator, "worker") == "ok:1"
