@@ -195,14 +195,18 @@ class ServiceWaiter:
 
     def _recheck(self) -> None:
         """Has the leader check the services that succeeded before the last one, and awaits any relapse."""
-        if not any(awaited.has_waited for awaited in self.services.values()):
+        waited = [awaited.convergence.rollout for awaited in self.services.values() if awaited.has_waited]
+        if not waited:
             return
+        # A wait that begins late has missed the end of those rollouts that ran beside the awaited ones.
+        began_ns = min(rollout.started_at.ToNanoseconds() for rollout in waited)
         last_ended_at = max(awaited.ended_at for awaited in self.services.values())
         ids_by_finality: dict[bool, list[str]] = {True: [], False: []}
         for service_id, awaited in self.services.items():
             if awaited.has_succeeded and awaited.ended_at < last_ended_at:
-                is_deployed = awaited.has_waited and awaited.convergence.rollout.cause not in WITHOUT_REVISION
-                ids_by_finality[is_deployed].append(service_id)
+                rollout = awaited.convergence.rollout
+                is_recent = awaited.has_waited or rollout.ended_at.ToNanoseconds() >= began_ns
+                ids_by_finality[is_recent and rollout.cause not in WITHOUT_REVISION].append(service_id)
         for is_final, service_ids in ids_by_finality.items():
             with _aborting(self._see):
                 services = checked_services(self._client, service_ids, is_final_check=is_final)

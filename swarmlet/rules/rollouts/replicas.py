@@ -20,7 +20,7 @@ from swarmlet.api.taskstate import (
     is_to_run,
 )
 from swarmlet.rules.nodes.global_nodes import exclusion_reason, has_matching_node, is_paused_for, why_none
-from swarmlet.rules.rollouts.records import ROLLBACKS
+from swarmlet.rules.rollouts.records import ROLLBACKS, first_continued
 from swarmlet.rules.services.dependencies import awaited_service_of
 from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.crash_loops import CRASH_LOOP_SECONDS, early_exits, is_between_runs
@@ -301,7 +301,11 @@ class ReplicaReader:
         Only the rollout's own tasks count, since a program that has always exited like that is not its fault.
         """
         seconds = _lifetime_seconds(failed)
-        if failed.rollout < self._rollout.number and not self._rollout.is_final_check:
+        first = first_continued(self._service) if self._rollout.number else 0
+        is_final = any(
+            rollout.is_final_check for rollout in self._service.rollouts if rollout.number >= first
+        )
+        if failed.rollout < first and not is_final:
             return 0
         if (
             failed.status.state == pb.TASK_STATE_COMPLETE

@@ -14,6 +14,7 @@ from tests.sim.stories.compose.releases import (
     outcomes,
     run,
     service,
+    stored,
     up,
 )
 
@@ -126,3 +127,50 @@ async def test_an_unchanged_worker_that_exits_regularly_fails_no_deployment(oper
     assert "Deployed shop" in await up(
         operator, web=service("v:2"), worker=service("bad:1", restart="always")
     )
+
+
+@story(on_workers, {"seconds": 0}, {"seconds": 22})
+async def test_a_wait_that_begins_late_finds_the_crashes_of_the_deployment(operator):
+    crash(operator, 12)
+    slow = {"replicas": 3, "update_config": {"delay": "40s"}}
+    await up(operator, web=service("v:1"), api={"image": "v:1", "deploy": slow})
+    await up(operator, "--detach", web=service("bad:1"), api={"image": "v:2", "deploy": slow})
+    await asyncio.sleep(operator.case["seconds"])
+
+    await run(operator, "stack wait shop", 1)
+
+    assert (await outcomes(operator))[-1] != "deployed"
+
+
+@story(on_workers, {"seconds": 0}, {"seconds": 50})
+async def test_a_wait_that_begins_late_accepts_a_replica_that_the_deployment_has_excused(operator):
+    spread = {"replicas": 3, "placement": {"max_replicas_per_node": 1}}
+    slow = {"replicas": 3, "update_config": {"delay": "60s"}}
+    await up(operator, web={"image": "v:1", "deploy": spread}, api={"image": "v:1", "deploy": slow})
+    await run(operator, "node update --availability drain w2")
+    await asyncio.sleep(60)
+    await up(
+        operator, "--detach", web={"image": "v:2", "deploy": spread}, api={"image": "v:2", "deploy": slow}
+    )
+    await asyncio.sleep(operator.case["seconds"])
+
+    assert "still waiting for a node" in await run(operator, "stack wait shop")
+
+
+@story(on_workers, {"labels": False}, {"labels": True})
+async def test_a_new_label_does_not_end_the_check_of_a_crashing_release(operator):
+    crash(operator, 12)
+    await up(operator, web=service("v:1", 2), api={"image": "v:1", "deploy": SLOW})
+
+    async def label():
+        assert await operator.world.until(
+            lambda: stored(operator, "shop_web").rollouts[-1].is_final_check, 200
+        )
+        await asyncio.sleep(20)
+        if operator.case["labels"]:
+            await run(operator, "service update --detach --no-resolve-image --label-add a=b shop_web")
+
+    release = up(operator, status=1, web=service("bad:1", 2), api={"image": "v:2", "deploy": SLOW})
+    output, _ = await asyncio.gather(release, label())
+
+    assert "has failed in shop_web" in output
