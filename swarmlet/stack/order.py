@@ -47,35 +47,35 @@ def optional_needs(plan: DeploymentPlan, key: str) -> set[str]:
 
 def _steps_with_same_image(plan: DeploymentPlan) -> dict[str, list[str]]:
     """Maps each service that can await its migration to the services that run a step with its image."""
-    step_images = {
-        change.key: {step.image or _image_of(change) for step in change.spec.pre_start.steps}
+    owners = [
+        change
         for change in plan.services
         if plan.is_deployment and change.spec.pre_start.steps
         if _is_release(change) or has_steps_due(change.current or pb.Service())
-    }
+    ]
     steps = {}
-    for change in filter(_can_await_steps, plan.services if step_images else ()):
-        if owners := [
-            owner
-            for owner, images in step_images.items()
-            if any(_is_same_image(_image_of(change), image) for image in images)
-        ]:
-            steps[change.key] = owners
+    for change in plan.services if owners else ():
+        # A service with steps is left to its own. A step with a database's image runs that database's client.
+        if change.current is None or change.spec.pre_start.steps or is_known_database(change.spec):
+            continue
+        if _is_release(change) and (keys := [owner.key for owner in owners if _migrates(owner, change)]):
+            steps[change.key] = keys
     return steps
 
 
-def _can_await_steps(change: ServiceChange) -> bool:
-    """Whether the service gets a release, and has a working version to keep meanwhile.
-
-    A service with steps is left to its own. A step with a database's image runs that database's client.
-    """
-    current = change.current
-    if current is None or change.spec.pre_start.steps or is_known_database(change.spec):
+def _migrates(owner: ServiceChange, change: ServiceChange) -> bool:
+    """Whether a step of `owner` has the other service's image, and can run before that service changes."""
+    image, owner_image = _image_of(change), _image_of(owner)
+    if not any(_is_same_image(image, step.image or owner_image) for step in owner.spec.pre_start.steps):
         return False
-    is_stopped = current.spec.mode.HasField("replicated") and not current.spec.mode.replicated.replicas
-    rollouts = current.rollouts
-    has_never_worked = bool(rollouts) and rollouts[0].number == 1 and all(r.reason for r in rollouts)
-    return _is_release(change) and not (is_stopped or has_never_worked)
+    # A step that borrows another service's image may be its client, and fail while that service is down.
+    return _is_same_image(image, owner_image) or not _may_be_down(change.current or pb.Service())
+
+
+def _may_be_down(service: pb.Service) -> bool:
+    """Whether the service is stopped, or all its rollouts have had trouble."""
+    is_stopped = service.spec.mode.HasField("replicated") and not service.spec.mode.replicated.replicas
+    return is_stopped or (bool(service.rollouts) and all(rollout.reason for rollout in service.rollouts))
 
 
 def _without_cycles(

@@ -171,3 +171,37 @@ async def test_an_optional_dependency_on_the_service_with_the_step_does_not_end_
     await run(operator, release(operator, 2, exit_code=1, worker=worker), 1)
 
     assert image_of(operator, "worker") == "ok:1"
+
+
+@story(on_workers)
+async def test_a_worker_that_has_crashed_for_want_of_the_first_migration_waits_for_the_next(operator):
+    def behave_until_migrated(exit_code):
+        def choose(task):
+            if task.one_off:
+                return Behaviour(run_seconds=STEP_SECONDS, exit_code=exit_code)
+            return (
+                None if images(operator, "shop_web") or not stored(operator, "shop_web").gate.stage else CRASH
+            )
+
+        behave(operator, choose)
+
+    line = release(operator, 1)
+    behave_until_migrated(1)
+    await run(operator, line, 1)
+
+    line = release(operator, 2)
+    behave_until_migrated(0)
+    await run(operator, line)
+
+    assert images(operator, "shop_worker") == ["ok:2"]
+
+
+@story(on_workers)
+async def test_a_worker_of_which_only_some_replicas_have_a_node_waits_too(operator):
+    worker = {"deploy": {"replicas": 9, "placement": {"max_replicas_per_node": 1}}}
+    await run(operator, f"{release(operator, 1, worker=worker)} --detach")
+    await asyncio.sleep(300)
+
+    await run(operator, release(operator, 2, exit_code=1, worker=worker), 1)
+
+    assert set(images(operator, "shop_worker")) == {"ok:1"}
