@@ -215,11 +215,12 @@ def _placeholder_service(service_id: str) -> pb.Service | None:
 def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime, plan: ReconcilePlan) -> list[Edit]:
     """Returns the edits that allocate the waiting tasks of one service.
 
-    Tasks of the same revision need the same networks, but a one-off task may have its own.
+    Tasks of the same revision and ports need the same networks, but a one-off task may have its own.
     """
-    by_revision: dict[int | str, list[pb.Task]] = {}
+    by_revision: dict[object, list[pb.Task]] = {}
     for task in waiting:
-        by_revision.setdefault(task.id if task.one_off else task.spec_version.index, []).append(task)
+        revision = task.spec_version.index, task.endpoint.spec.SerializeToString(deterministic=True)
+        by_revision.setdefault(task.id if task.one_off else revision, []).append(task)
     edits: list[Edit] = []
     for tasks in by_revision.values():
         try:
