@@ -67,8 +67,11 @@ class RolloutChecker:
         if task.one_off == pb.ONE_OFF_PRE_START and task.status.state == pb.TASK_STATE_COMPLETE:
             self._allowed[task.service_id].add(_revision(task.spec))
             service = self._truth.view.services.get(task.service_id)
-            if service is not None and task.spec_version == service.spec_version:
-                # A step may have an image of its own.
+            last_images = (
+                [] if service is None else [step.image for step in service.spec.pre_start.steps[-1:]]
+            )
+            if last_images == [task.spec.container_spec.image] and task.spec_version == service.spec_version:
+                # The last step has an image of its own.
                 self._allowed[service.id].add(_revision(service.spec.task_template))
             if service is not None and service.gate.step_task_id == task.id:
                 self._passed[task.service_id] = _revision(task.spec)

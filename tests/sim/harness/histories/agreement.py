@@ -52,7 +52,11 @@ async def agreement(operator: HistoryOperator) -> Verdicts:
     for name in names if failed else [" ".join(names)]:
         result = await operator.observe(f"service wait --wait-timeout {seconds}s {name}")
         yield WAIT, bool(result.status) == bool(record.status), f"status {result.status} for {name}"
-    if record.kind == "deploy" and set(changed) & set(failed or services):
+    # Restarting some services continues the deployment of the same files, whose row covers the others too.
+    is_continuation = record.is_partial and all(
+        key in before and before[key].settings == services[key].settings for key in changed
+    )
+    if record.kind == "deploy" and set(changed) & set(failed or services) and not is_continuation:
         rows = (await operator.observe(f"stack history --format json {STACK}")).stdout.splitlines()
         for row in (row for row in map(json.loads, rows) if int(row["Steps"]) == 1):
             yield HISTORY, (row["Outcome"] in _OUTCOMES_OF_SUCCESS) != bool(record.status), row["Outcome"]

@@ -17,9 +17,9 @@ from tests.sim.harness.histories.records import Record, Service, Snapshot
 from tests.sim.harness.histories.settings import BAD, MIGRATION, SEED, UPDATE_DELAY_SECONDS, Settings, is_good
 
 NO_NODE_SECONDS = 30
+"""How long an update looks for a node before it fails. The wait for its rollback begins then."""
 REQUESTS_SECONDS = 1
 """What a command needs besides its waits."""
-"""How long an update looks for a node before it fails. The wait for its rollback begins then."""
 IDLE_SECONDS = 25
 """Longer than a command watches tasks that run, and then their published ports."""
 DAEMON_SECONDS = 30
@@ -476,7 +476,7 @@ def good_release_is_not_rolled_back(record: Record) -> Verdicts:
         is_release = record.aims.get(key) and not record.is_rollback and old.revision != new.revision
         if record.exempts(Exempt.UNDONE_DEPLOYMENT, record.may_be_undone and _changed_with_obstacle(record)):
             continue
-        if is_release and not _has_obstacle(record, key):
+        if is_release and not (_has_obstacle(record, key) or _is_held_back(record, key)):
             yield not new.is_paused and new.settings in record.aims[key], _describe(key, new)
 
 

@@ -119,13 +119,13 @@ class HistoryOperator(Operator):
         if mode == "undo" and kind == "deploy":
             flags += " --rollback-on-failure"
             record.origins = self.past.origins_of_deployment(record)
-            # The deployment's own revision may push out the one before a release that has not worked.
-            skips_release = any(
-                self.past.services[key].has_unproven_release(record.before.services[key])
+            skipping = [
+                key
                 for key in record.origins
-            )
+                if self.past.services[key].has_unproven_release(record.before.services[key])
+            ]
             record.may_be_refused = self.past.may_refuse_rollback(
-                record.origins, force=False, new_revisions=int(skips_release)
+                record.origins, force=False, skipping=skipping
             )
         record.status = await self.run(line.replace("WAIT", flags))
         if is_split and not record.status:

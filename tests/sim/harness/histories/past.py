@@ -148,15 +148,15 @@ class Past:
             if record.aims.get(key)
         }
 
-    def may_refuse_rollback(
-        self, aims: dict[str, list[Settings]], *, force: bool, new_revisions: int = 0
-    ) -> bool:
+    def may_refuse_rollback(self, aims: dict[str, list[Settings]], *, force: bool, skipping=()) -> bool:
         """Whether one of the manual's reasons to refuse a project's rollback may apply. In doubt, it does.
 
-        `new_revisions` are those that the command makes before its rollback.
+        The services in `skipping` get one more revision first, and then go back past a failed release.
         """
-        newest = max((max(past.revisions) for past in self.services.values()), default=0)
-        is_truncated = newest + new_revisions > self.revisions_max
+        is_truncated = any(
+            max(past.revisions) + (key in skipping) > self.revisions_max
+            for key, past in self.services.items()
+        )
         references = (
             {(settings.secret, settings.networks) for settings in self.services[key].revisions.values()}
             for key in aims
