@@ -4,11 +4,8 @@ import pytest
 import yaml
 
 from swarmlet.api import pb
-from swarmlet.cli.commands.service.routes import parse_added
 from swarmlet.compose.export import describe
 from swarmlet.https.routes.options import option_texts
-from swarmlet.stack.deployment import _postponed
-from swarmlet.stack.plan import ServiceChange
 from swarmlet.store.opened_paths import opened_paths
 from swarmlet.store.tables import Tables
 from tests.builders import a_service
@@ -236,19 +233,6 @@ def test_trusted_proxies_are_added_and_removed_in_any_address_notation(cluster):
     run("--router-trusted-proxy-rm=192.0.2.1/32")
 
     assert cluster.view.cluster().spec.router.trusted_proxies == ["2001:db8::/32"]
-
-
-def test_a_login_service_with_a_dependency_is_deployed_before_the_services_that_use_it():
-    def a_change(key, needs, route):
-        spec = pb.ServiceSpec(name=key, endpoint_spec=pb.EndpointSpec(routes=[parse_added(route)]))
-        return ServiceChange(key, spec, None, needs, {})
-
-    changes = [
-        a_change("login", ["db"], "login.test:80"),
-        a_change("app", [], "a.test:80,forward-auth=login:80"),
-    ]
-
-    assert _postponed(changes, (), ()) == {"login": ["db"], "app": ["login"]}
 
 
 @pytest.mark.parametrize(

@@ -210,11 +210,16 @@ def test_stalls_add_up_until_the_update_makes_progress(stalls, state):
         assert update_state(cluster) == state
 
 
-def test_a_budget_of_0_that_no_successor_can_meet_pauses_the_update():
+def a_web_that_cannot_overlap():
+    """Its only replica has a host's port, and its budget forbids stopping it first."""
     service = a_web(1, **START_FIRST)
     service.spec.disruption_budget.max_unavailable = 0
     service.spec.endpoint_spec.ports.add(target_port=80, published_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
-    with settled(service, nodes=1) as cluster:
+    return service
+
+
+def test_a_budget_of_0_that_no_successor_can_meet_pauses_the_update():
+    with settled(a_web_that_cannot_overlap(), nodes=1) as cluster:
         cluster.update_service(image="image:2")
 
         cluster.run(620, until=is_paused(cluster))
@@ -225,10 +230,7 @@ def test_a_budget_of_0_that_no_successor_can_meet_pauses_the_update():
 
 @pytest.mark.parametrize("limit", [1, None], ids=["raised", "removed"])
 def test_a_larger_budget_resumes_the_update_that_the_budget_has_stalled(limit):
-    service = a_web(1, **START_FIRST)
-    service.spec.disruption_budget.max_unavailable = 0
-    service.spec.endpoint_spec.ports.add(target_port=80, published_port=80, publish_mode=pb.PUBLISH_MODE_HOST)
-    with settled(service, nodes=1) as cluster:
+    with settled(a_web_that_cannot_overlap(), nodes=1) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(620, until=is_paused(cluster))
 
