@@ -70,7 +70,7 @@ def by_hand_with_0_1(client, manager, worker):
 
 
 def upgrade_to_the_last_release(client):
-    """Follows the advice with which this version refuses older nodes."""
+    """Follows the advice with which this version refuses older nodes. Returns that release's program."""
     releases = [client.sh(name, "ls -d /opt/swarmlet/*/*") for name in NODES]
     refusal = client.swarmlet("node upgrade", status=1)
     assert (
@@ -82,7 +82,8 @@ def upgrade_to_the_last_release(client):
     for commit in sources.UPGRADE_PATH:
         client.program = client.install_release(commit)
         client.swarmlet("node upgrade")
-    client.program = current
+    last_release, client.program = client.program, current
+    return last_release
 
 
 def set_up_with(client, release, manager, worker):
@@ -127,8 +128,10 @@ def test_nodes_are_upgraded_one_by_one_without_changing_specs_or_losing_requests
     specs = "node inspect --format '{{json .Spec}}' node1 node2"
     before = client.swarmlet(specs)
     flags = "--name web --replicas 2 -p 8080:80 --no-resolve-image --stop-grace-period 1s --wait-timeout 5m"
-    upgrade_to_the_last_release(client)
+    current = client.program
+    client.program = upgrade_to_the_last_release(client)
     client.swarmlet(f"service create -q {flags} {IMAGE} busybox httpd -f -p 80 -h /etc")
+    client.program = current
     is_done, failures = threading.Event(), []
 
     def request():

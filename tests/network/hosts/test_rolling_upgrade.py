@@ -5,9 +5,9 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +59,23 @@ class UpgradeLab:
 
     async def swarmlet(self, *words: str, node: str = "") -> str:
         return await asyncio.to_thread(self.commands.swarmlet, *words, node=node)
+
+    async def change_service(self, *words: str) -> None:
+        """Uses the previous build's client, since this one cannot wait under a leader of that build."""
+        await asyncio.to_thread(sources.run_client, self.previous, self.commands.host, "service", *words)
+
+    async def create_web(self, replicas: int, *flags: str, server: Sequence[str] = SERVER) -> None:
+        await self.change_service(
+            *("create", "--no-resolve-image", "--name=web", f"--replicas={replicas}", "--publish=8080:80"),
+            *(
+                "--restart-delay=0s",
+                "--update-monitor=500ms",
+                "--stop-grace-period=1s",
+                *flags,
+                IMAGE,
+                *server,
+            ),
+        )
 
     async def tasks(self) -> dict[str, dict[str, Any]]:
         rows = await asyncio.to_thread(self.commands.tasks, "web", running=False)
@@ -128,8 +145,7 @@ async def site(request: pytest.FixtureRequest, previous: Path, monkeypatch: pyte
 @pytest.mark.slow
 @pytest.mark.parametrize("site", [1], indirect=True)
 async def test_three_managers_and_a_worker_are_upgraded_without_a_drain(site: UpgradeLab) -> None:
-    create = partial(site.commands.create, "web", "--publish", "8080:80", IMAGE, *SERVER, replicas=4)
-    await asyncio.to_thread(create)
+    await site.create_web(4)
     before, nodes, leader = set(await site.tasks()), site.lab.layout.nodes, await site.lab.leader()
     assert len(site.of_previous_build()) == 4
 
@@ -147,8 +163,7 @@ async def test_three_managers_and_a_worker_are_upgraded_without_a_drain(site: Up
 async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_no_task(
     site: UpgradeLab,
 ) -> None:
-    create = partial(site.commands.create, "web", "--publish", "8080:80", IMAGE, *SERVER, replicas=3)
-    await asyncio.to_thread(create)
+    await site.create_web(3)
     # Daemons that take longer than three heartbeats to start would lose their tasks to other nodes.
     await site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "15s")
     before = set(await site.tasks())
@@ -192,10 +207,9 @@ async def test_slow_starters_are_updated_on_nodes_and_by_leaders_of_both_builds(
     for name in new:
         await site.upgrade(name)
     server = ("sh", "-c", f"sleep ${{DELAY:-0}}; exec {' '.join(SERVER)}")
-    flags = ("--publish", "8080:80", "--replicas-max-per-node", "1", "--stop-grace-period", "1s")
-    await asyncio.to_thread(partial(site.commands.create, "web", *flags, IMAGE, *server, replicas=3))
+    await site.create_web(3, "--replicas-max-per-node=1", server=server)
     assert await site.lab.leader() == old
-    await site.swarmlet("service", "update", "--env-add", "DELAY=1", "web")
+    await site.change_service("update", "--env-add", "DELAY=1", "web")
 
     await site.swarmlet("node", "demote", old, node=new[0])
     site.commands.host = site.lab.layout.node(new[0]).host
