@@ -71,6 +71,12 @@ def remove(name: str) -> Command:
     return constant("remove_service", pb.RemoveServiceRequest(service_id=name))
 
 
+def check(name: str) -> Command:
+    return Command(
+        "check_services", lambda view: pb.CheckServicesRequest(service_ids=[view.services.by_name(name).id])
+    )
+
+
 def merged(**fields: Any) -> Edit:
     return lambda _, spec: spec.MergeFrom(type(spec)(**fields))
 

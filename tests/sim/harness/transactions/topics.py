@@ -111,6 +111,7 @@ TOPICS = {
             "read the secret as a variable": r.create("app", r.with_payload("secret", "token", env=["T"])),
             "give the secret binary data": r.update_payload("secret", "token", b"\0"),
             "scale its user": r.update("reader", r.replicas(1)),
+            "check its user": r.check("reader"),
             "remove its user": r.remove("reader"),
         },
     ),

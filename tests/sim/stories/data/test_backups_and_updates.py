@@ -162,7 +162,7 @@ async def test_a_service_that_is_updated_all_the_time_is_backed_up(swarm):
 
 @story(with_backups, {"label": False}, {"label": True})
 async def test_a_backup_does_not_wait_for_an_update_that_never_starts(swarm):
-    await swarm.run(f"{CREATE} --mode global {DATA} {YEARLY} --backup-stop ok:1")
+    await swarm.run(f"{CREATE} --name web --mode global {DATA} {YEARLY} --backup-stop ok:1")
     await swarm.run("node update --availability pause w2", f"{UPDATE} --image ok:2 web")
     if swarm.case["label"]:
         await swarm.run(f"{UPDATE} --label-add a=b web")
