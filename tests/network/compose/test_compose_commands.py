@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from swarmlet.cli.images import build
+from swarmlet.cli.images import build, exports
 from swarmlet.compose.convert import Stack
 from tests import docker_client
 from tests.e2e.labs import running_hosts
@@ -135,6 +135,7 @@ def test_run_builds_its_image_and_a_build_for_another_platform_does_not_replace_
 
     (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY conf /\n")
     monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/s390x"])
+    monkeypatch.setattr(exports, "list_images", lambda _: [])
     builds = {"tool": {"context": str(tmp_path)}}
     stack = Stack("shop", (), (), (), (), {}, {}, builds=builds, images={"tool": "shop-tool"})
     for no_build in (False, True):

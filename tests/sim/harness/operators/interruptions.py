@@ -33,7 +33,11 @@ from tests.sim.harness.world.cluster_world import ClusterWorld
 from tests.sim.harness.world.volumes import VolumeEngine
 
 KILLED = 137
-_CHANGES = {operation.rpc for operation in OPERATIONS if operation.is_change} - {"ExportVolume"}
+_CHANGES = {operation.rpc for operation in OPERATIONS if operation.is_change} - {
+    "ExportVolume",
+    "CheckServices",
+}
+"""An export changes nothing. A check is part of the wait, which follows the end of the command's record."""
 _OLD_VERSION = "0.12.0"
 
 
